@@ -19,7 +19,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.errors import (
     FAMILIES,
     CallFailed,

@@ -142,7 +142,7 @@ class CommandImportTests(SynchronousTestCase):
             "import zlayer_consensus.daemon._config._parser\n"
             "print(*sys.modules)\n"
         )
-        node_only = ("daemon.api", "network", "node._node", "node._parts", "raft._core", "storage.log._store")
+        node_only = ("daemon._api", "network", "node._node", "node._parts", "raft._core", "storage._log._store")
         loaded = set(printed.split())
         self.assertEqual([name for name in node_only if f"zlayer_consensus.{name}" in loaded], [])
 
@@ -245,7 +245,7 @@ class PackageBoundaryTests(SynchronousTestCase):
         }
         commands = {f"cli/_cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
         self.assertEqual(
-            found - {"node/_background.py", "daemon/_backups.py", "aio/_coordination.py", *commands}, set()
+            found - {"node/_base/_background.py", "daemon/_backups.py", "aio/_coordination.py", *commands}, set()
         )
 
     def test_no_package_imports_a_private_module_of_another(self) -> None:

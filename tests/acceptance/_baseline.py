@@ -11,7 +11,7 @@ import subprocess
 import sys
 from typing import Any
 
-from zlayer_consensus.node._clock import NodeClock
+from zlayer_consensus.node._base._clock import NodeClock
 from zlayer_consensus.node._health._loop_lag import LoopProbe
 
 from .. import ROOT

@@ -13,7 +13,7 @@ import pytest
 
 from tests import DOCS
 from tests.kits.cli import CliTestCase
-from zlayer_consensus._util.rights import Right
+from zlayer_consensus._access.rights import Right
 from zlayer_consensus.cli._init import SYSTEMD_UNITS
 from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._model import NodeConfig

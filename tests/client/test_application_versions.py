@@ -11,10 +11,10 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.functions import function_application
 from tests.kits.served_node import served
+from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._bridge.reactor import private_reactor
-from zlayer_consensus._util.rights import ANYBODY
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.daemon._api._application import ApplicationCalls
+from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.errors import CommandTooNew, RequestRefused
 from zlayer_consensus.testing import Cluster
 

@@ -9,7 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from zlayer_consensus.client import AsyncioDriver, _asyncio
+from zlayer_consensus.client import AsyncioDriver
+from zlayer_consensus.client._drivers import _asyncio
 
 
 def test_long_waits_that_end_soon_share_one_timer() -> None:

@@ -17,9 +17,10 @@ import pytest
 from tests.kits.drivers import in_thread
 from zlayer_consensus import blocking
 from zlayer_consensus._encoding.calls import RESULT, Reply, decode_calls, encode_frame
-from zlayer_consensus.client import BlockingDriver, _batches, _blocking
-from zlayer_consensus.client._driver import Exchange
-from zlayer_consensus.client._responses import Response
+from zlayer_consensus.client import BlockingDriver, _batches
+from zlayer_consensus.client._drivers import _blocking
+from zlayer_consensus.client._drivers._driver import Exchange
+from zlayer_consensus.client._drivers._responses import Response
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable
 from zlayer_consensus.kv import KeyValue, RangeResult
 from zlayer_consensus.kv._commands import dump_result

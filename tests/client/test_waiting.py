@@ -18,15 +18,15 @@ from tests.kits.live_queries import Follower
 from tests.kits.node_cluster import log_lines
 from tests.kits.store_clients import ConnectionsTestCase
 from tests.node.commands.test_waiting_queries import DURING_EVALUATION, Queue
+from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._encoding.calls import NOT_YET, CallKind, decode_calls
 from zlayer_consensus._http import SiteLimits, limited_site
-from zlayer_consensus._util.admission import RequestKind
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.client._batches import Batches
-from zlayer_consensus.client._driver import Request
+from zlayer_consensus.client._drivers._driver import Request
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
-from zlayer_consensus.daemon._api import _calls, _live_queries
+from zlayer_consensus.daemon._api._clients import _calls, _live_queries
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
 
 

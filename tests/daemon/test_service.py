@@ -33,7 +33,7 @@ from zlayer_consensus import errors
 from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._util.clock import install_monotonic_clock
 from zlayer_consensus._util.monotonic import monotonic_source
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._application import application_named, application_resource
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.daemon._config._parser import load_config
@@ -41,8 +41,8 @@ from zlayer_consensus.daemon._process._failure import explain
 from zlayer_consensus.daemon._process._gc import CollectorStats, collect_on_growth, collect_periodically, tune_collector
 from zlayer_consensus.daemon.service import Options
 from zlayer_consensus.node import declaration_of
-from zlayer_consensus.node._application import Application
-from zlayer_consensus.node._background import BackgroundTasks
+from zlayer_consensus.node._application._application import Application
+from zlayer_consensus.node._base._background import BackgroundTasks
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogWrite, Member, Membership
 from zlayer_consensus.storage import FileLogStore, InlineExecutor
 

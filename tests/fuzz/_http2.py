@@ -14,9 +14,9 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 
 from tests.kits.grpc import framed, request_headers
+from zlayer_consensus._access.admission import RequestKind
+from zlayer_consensus._access.rights import NOBODY
 from zlayer_consensus._http import HTTP2_PREFACE, Head, Route, SiteLimits, limited_site
-from zlayer_consensus._util.admission import RequestKind
-from zlayer_consensus._util.rights import NOBODY
 from zlayer_consensus.daemon import HttpRequest
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.kv._etcd._errors import EtcdError

@@ -44,12 +44,12 @@ from tests.kits.log_store import entries, result
 from tests.kits.snapshots import MEMBERSHIP
 from tests.kits.snapshots import point as snapshot_point
 from zlayer_consensus import errors, kv
+from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
-from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (
@@ -83,7 +83,7 @@ from zlayer_consensus.network._http._headers import CBOR, PROTOCOL_HEADER, ident
 from zlayer_consensus.network._stream import _frames as stream
 from zlayer_consensus.network._stream._client import ClientStream
 from zlayer_consensus.network._stream._server import ServerStream
-from zlayer_consensus.node._initial_members import InitialMember, decode_members, encode_members
+from zlayer_consensus.node._application._initial_members import InitialMember, decode_members, encode_members
 from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import HardState, LogId, Membership
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest

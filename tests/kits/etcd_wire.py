@@ -18,12 +18,12 @@ from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.hosts import store_host
 from tests.kits.node_cluster import NodeCluster
 from zlayer_consensus import Host
+from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._config.clients import Clients
-from zlayer_consensus._util.admission import TimeBudget
-from zlayer_consensus.daemon._api._components import Components
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._api._mount import MountedResource
 from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.kv import KeyValueMachine, KeyValueService
 from zlayer_consensus.node import ConsensusNode

@@ -15,7 +15,7 @@ from zope.interface import implementer
 
 from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import client_resource
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import Recovering
 from zlayer_consensus.errors import (
     ConsensusError,

@@ -12,8 +12,8 @@ from zlayer_consensus import Application, ConsensusConfig, ConsensusNode, Host
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import TimeBudget
 from zlayer_consensus.daemon._api import _resource
-from zlayer_consensus.daemon._api._components import Components
 from zlayer_consensus.daemon._api._host import Listener, make_host
+from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.kv import APPLICATION, KeyValueMachine, KeyValueService
 from zlayer_consensus.kv._setup import set_up
 

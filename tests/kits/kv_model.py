@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus import ConsensusConfig, kv
-from zlayer_consensus._util.rights import ANYBODY, Principal
+from zlayer_consensus._access.rights import ANYBODY, Principal
 from zlayer_consensus.errors import DomainError, RequestRefused
 from zlayer_consensus.kv import Comparison, KeyValue, Target
 from zlayer_consensus.storage import ApplyContext

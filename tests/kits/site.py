@@ -15,8 +15,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
 from tests.kits.turns import turn
+from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._http import Head, HttpResponse, LimitedSite, Route, SiteLimits, limited_site
-from zlayer_consensus._util.admission import RequestKind
 
 
 class Echo(Resource):

@@ -8,7 +8,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.kv_model import Model, Replica, Requests
 from zlayer_consensus import kv
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.kv import Compact, Delete, Grant, HistoryResult, Put, Range, ResizeHistory, Txn, _history
+from zlayer_consensus.kv import Compact, Delete, Grant, HistoryResult, Put, Range, ResizeHistory, Txn
+from zlayer_consensus.kv._state import _history
 
 
 class HistorySizeTests(SynchronousTestCase):

@@ -8,7 +8,8 @@ from tests.kits.kv_model import Replica, ServiceTestCase
 from tests.kits.node_cluster import parts
 from zlayer_consensus import kv
 from zlayer_consensus.errors import ConsensusError, DomainError, QuotaExceeded
-from zlayer_consensus.kv import APPLICATION, Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn, _machine
+from zlayer_consensus.kv import APPLICATION, Delete, Grant, KeepAlive, Put, Range, Revoke, TimeToLive, Txn
+from zlayer_consensus.kv._state import _machine
 
 
 class LeaseStateMachineTests(SynchronousTestCase):

@@ -22,11 +22,11 @@ from tests.kits.grpc import GrpcClient, framed
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
 from zlayer_consensus import Status, kv
+from zlayer_consensus._access.admission import Admission, RequestKind
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
-from zlayer_consensus._util.admission import Admission, RequestKind
 from zlayer_consensus.daemon import ANYBODY, Principal, Right
-from zlayer_consensus.daemon._api import _access
-from zlayer_consensus.daemon._api._status import find_problems
+from zlayer_consensus.daemon._api._monitoring._status import find_problems
+from zlayer_consensus.daemon._api._web import _access
 
 KEY = b"key"
 MANY = 192

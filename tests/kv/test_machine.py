@@ -41,8 +41,8 @@ from zlayer_consensus.kv import (
     prefix_end,
 )
 from zlayer_consensus.kv._commands import frees_space
-from zlayer_consensus.kv._machine import Page
 from zlayer_consensus.kv._model import MAX_DELETED_KEYS, MAX_KEY_BYTES, MAX_TXN_OPERATIONS
+from zlayer_consensus.kv._state._machine import Page
 from zlayer_consensus.storage import ApplyContext, IStateMachine
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.disasters import back_up, restore, restore_survivors
 from tests.kits.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusNode, DomainError
-from zlayer_consensus._util.rights import ANYBODY
+from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus.kv import (
     TYPES,
     Command,

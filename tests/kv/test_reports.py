@@ -9,7 +9,7 @@ from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import store_host
 from tests.kits.kv_model import Replica
 from zlayer_consensus import ConsensusConfig, Host, Status
-from zlayer_consensus._util.admission import RequestKind
+from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus.kv import Grant, KeepAlive, KeyValueMachine, Revoke, _reports
 from zlayer_consensus.kv._commands import AsClient
 from zlayer_consensus.status import Problem

@@ -9,7 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 from tests.kits.kv_model import KEYS, Model, Requests, ServiceTestCase
 from zlayer_consensus import kv
-from zlayer_consensus._util.rights import ANYBODY, Principal, Right
+from zlayer_consensus._access.rights import ANYBODY, Principal, Right
 from zlayer_consensus.errors import ConsensusError, Overloaded, SessionExpired
 from zlayer_consensus.kv import (
     TO_THE_END,
@@ -27,8 +27,8 @@ from zlayer_consensus.kv import (
     Txn,
     Watch,
     _reads,
-    _store,
 )
+from zlayer_consensus.kv._state import _store
 
 ALICE = Principal("alice", {Right.READ: (b"a/", b"r/"), Right.WRITE: (b"a/", b"w/")})
 BOB = Principal("bob", ALICE.rights)

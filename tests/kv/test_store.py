@@ -15,8 +15,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import MAX_RANGE_KEYS, KeyValue, KeyValueMachine
-from zlayer_consensus.kv._ordered import OrderedMap
-from zlayer_consensus.kv._store import Store
+from zlayer_consensus.kv._state._ordered import OrderedMap
+from zlayer_consensus.kv._state._store import Store
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
 

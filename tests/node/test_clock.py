@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.node._clock import NodeClock, Timer
+from zlayer_consensus.node._base._clock import NodeClock, Timer
 
 
 class TimerTests(SynchronousTestCase):

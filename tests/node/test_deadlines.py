@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.node._clock import NodeClock
-from zlayer_consensus.node._deadlines import Deadlines
+from zlayer_consensus.node._base._clock import NodeClock
+from zlayer_consensus.node._base._deadlines import Deadlines
 
 
 @dataclass

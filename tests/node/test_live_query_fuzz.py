@@ -370,7 +370,7 @@ MUTATIONS = {
     ),
     "old code serves clients": (
         fuzz_cluster,
-        Mutation("node._evaluation._processor:EvaluatingProcessor.has_leading_code", "self._releases.is_leading", "1"),
+        Mutation("node._classes._processor:EvaluatingProcessor.has_leading_code", "self._releases.is_leading", "1"),
     ),
     "a lost set is not sent again": (
         fuzz_cluster,

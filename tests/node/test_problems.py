@@ -11,7 +11,7 @@ from twisted.logger import LogLevel
 from twisted.python.failure import Failure
 
 from zlayer_consensus.errors import ExitCode
-from zlayer_consensus.node._problems import Found, ProblemKind
+from zlayer_consensus.node._base._problems import Found, ProblemKind
 from zlayer_consensus.status import LoopStatus, PeerStatus, Problem, Status
 
 from ..kits.node_cluster import NodeTestCase, log_lines

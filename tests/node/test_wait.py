@@ -9,8 +9,8 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import DeadlineExceeded
-from zlayer_consensus.node._clock import NodeClock
-from zlayer_consensus.node._deadlines import Deadlines
+from zlayer_consensus.node._base._clock import NodeClock
+from zlayer_consensus.node._base._deadlines import Deadlines
 
 from ..kits.node_cluster import NodeTestCase
 from ..kits.turns import turn

@@ -16,11 +16,11 @@ from twisted.internet.defer import CancelledError, Deferred
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, _TimedWorker, spend
 from tests.kits.turns import turn
+from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding.plain import make_container
-from zlayer_consensus._util.rights import ANYBODY
-from zlayer_consensus.daemon._api._application import ApplicationCalls
-from zlayer_consensus.daemon._api._json_calls import JsonCalls
-from zlayer_consensus.node._commands import _large_calls
+from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
+from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
+from zlayer_consensus.node._execution import _large_calls
 
 MANY = 1100
 constructed: list[Any] = []

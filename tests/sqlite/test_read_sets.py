@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.sqlite import HeldExecutor, Scripted, apply, database_class, evaluate, migration_of, numbered, opened
-from zlayer_consensus._util.read_sets import EVERYTHING, ReadSet
+from zlayer_consensus._read_sets import EVERYTHING, ReadSet
 
 SCHEMA = """
 CREATE TABLE messages (id INTEGER PRIMARY KEY, room TEXT, author INTEGER);

@@ -22,9 +22,9 @@ from zlayer_consensus.raft import (
     LogWrite,
     RecoveredState,
 )
-from zlayer_consensus.testing.simulation._checker import Checker, Violation
-from zlayer_consensus.testing.simulation._mirror import Mirror
-from zlayer_consensus.testing.simulation._plan import TRIALS, Fault, Plan
+from zlayer_consensus.testing.simulation._checks._checker import Checker, Violation
+from zlayer_consensus.testing.simulation._checks._mirror import Mirror
+from zlayer_consensus.testing.simulation._plans._plan import TRIALS, Fault, Plan
 from zlayer_consensus.testing.simulation._run import Outcome, run_plan
 
 

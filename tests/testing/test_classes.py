@@ -15,7 +15,7 @@ import pytest
 import zlayer_consensus as zc
 from zlayer_consensus.sqlite._writer import Writer
 from zlayer_consensus.testing.simulation import Scenario, SimulationFailed, simulate
-from zlayer_consensus.testing.simulation._checker import Checker, Violation
+from zlayer_consensus.testing.simulation._checks._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._classes._ledger import ClassLedger, Reading
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
 

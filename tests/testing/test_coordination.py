@@ -6,11 +6,11 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.kv._client import _lease
-from zlayer_consensus.kv._history import History
-from zlayer_consensus.kv._leases import Leases
-from zlayer_consensus.testing.simulation._plan import Fault, Plan
+from zlayer_consensus.kv._state._history import History
+from zlayer_consensus.kv._state._leases import Leases
+from zlayer_consensus.testing.simulation._plans._plan import Fault, Plan
+from zlayer_consensus.testing.simulation._plans._store import key_value_store
 from zlayer_consensus.testing.simulation._run import Outcome, run_plan
-from zlayer_consensus.testing.simulation._store import key_value_store
 
 PLAN = key_value_store().plan(9)
 """A short run with coordination."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.raft import Membership
-from zlayer_consensus.testing.simulation._evidence import Evidence
+from zlayer_consensus.testing.simulation._checks._evidence import Evidence
 
 
 def configuration(*voters: int, outgoing: tuple[int, ...] = ()) -> Membership:

@@ -12,11 +12,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from zlayer_consensus.storage import IExecutor
-from zlayer_consensus.testing.simulation._executor import SimulatedExecutor
-from zlayer_consensus.testing.simulation._plan import Fault, Plan
-from zlayer_consensus.testing.simulation._plan_file import PlanFileError, describe, dump_plan, load_plan
-from zlayer_consensus.testing.simulation._shrink import shrink
-from zlayer_consensus.testing.simulation._time import ProcessClock, Timeline
+from zlayer_consensus.testing.simulation._base._executor import SimulatedExecutor
+from zlayer_consensus.testing.simulation._base._time import ProcessClock, Timeline
+from zlayer_consensus.testing.simulation._plans._plan import Fault, Plan
+from zlayer_consensus.testing.simulation._plans._plan_file import PlanFileError, describe, dump_plan, load_plan
+from zlayer_consensus.testing.simulation._plans._shrink import shrink
 
 
 class TimelineTests(SynchronousTestCase):

@@ -23,15 +23,15 @@ from zlayer_consensus.testing import simulate
 from zlayer_consensus.testing.linearizability import Operation
 from zlayer_consensus.testing.linearizability._versioned import VersionedRegister
 from zlayer_consensus.testing.simulation import Scenario, _run
-from zlayer_consensus.testing.simulation._checker import Violation
-from zlayer_consensus.testing.simulation._plan import CLASS_KINDS, KINDS, SEPARATE_KINDS, Plan
-from zlayer_consensus.testing.simulation._plan_file import dump_plan, load_plan
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._base._trace import Line
+from zlayer_consensus.testing.simulation._checks._checker import Violation
+from zlayer_consensus.testing.simulation._plans._plan import CLASS_KINDS, KINDS, SEPARATE_KINDS, Plan
+from zlayer_consensus.testing.simulation._plans._plan_file import dump_plan, load_plan
+from zlayer_consensus.testing.simulation._plans._store import key_value_store
 from zlayer_consensus.testing.simulation._pool import run_many
 from zlayer_consensus.testing.simulation._report import Report
 from zlayer_consensus.testing.simulation._run import Outcome, load_scenario, run_named, run_plan, run_seed
-from zlayer_consensus.testing.simulation._store import key_value_store
-from zlayer_consensus.testing.simulation._time import ProcessClock
-from zlayer_consensus.testing.simulation._trace import Line
 from zlayer_consensus.testing.simulation._world import World
 
 from .. import ROOT
@@ -39,7 +39,7 @@ from .. import ROOT
 # Prints the digest of the run and the checksum of its trace for each seed.
 DIGESTS = """
 import sys, zlib
-from zlayer_consensus.testing.simulation._plan import Plan
+from zlayer_consensus.testing.simulation._plans._plan import Plan
 from zlayer_consensus.testing.simulation._run import run_plan
 for seed in map(int, sys.argv[1:]):
     lines = []
@@ -349,7 +349,7 @@ class CommandLineTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_replay_command_for_a_saved_plan_includes_the_scenario(self) -> None:
         path = str(Path(self.mktemp()))
-        scenario = "zlayer_consensus.testing.simulation._store:key_value_store"
+        scenario = "zlayer_consensus.testing.simulation._plans._store:key_value_store"
         result = self.invoke("--seed", "4", "--scenario", scenario, "--save-plan", path)
         self.assertIn(f"--plan {path} --scenario {scenario} --trace", result.output)
 
@@ -461,7 +461,7 @@ class ReportTests(SynchronousTestCase):
         self.assertIn("--plan 'a plan' --trace", Report(plan="a plan").replay(report.failures[0]))
 
     def test_load_scenario_imports_a_scenario_by_name(self) -> None:
-        module = "zlayer_consensus.testing.simulation._store"
+        module = "zlayer_consensus.testing.simulation._plans._store"
         self.assertEqual(type(load_scenario(f"{module}:key_value_store")), type(load_scenario("")))
 
     def test_load_scenario_rejects_an_application(self) -> None:

@@ -18,7 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.pki import Holder, issue, revocation_list, write
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import ABORTS_PER_TURN
+from zlayer_consensus._access.admission import ABORTS_PER_TURN
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.tls import CertificateAuthority, ClientTls, ListenerTls, PeerTls
 from zlayer_consensus.tls._transports import secured

@@ -10,7 +10,7 @@ from twisted.logger import Logger, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import Admission, RefusalLog, RequestKind, TimeBudget, in_turns
+from zlayer_consensus._access.admission import Admission, RefusalLog, RequestKind, TimeBudget, in_turns
 from zlayer_consensus.errors import Overloaded
 
 

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import attrs
 from twisted.logger import Logger
 
-from .._util.rights import ANYBODY, Principal, Right
+from .._access.rights import ANYBODY, Principal, Right
 from ..errors import ConfigError
 from ..status import ClientRights
 from ..tls import read_secret, stamp_of

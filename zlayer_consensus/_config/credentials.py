@@ -10,8 +10,8 @@ from urllib.parse import unquote_to_bytes
 
 from msgspec import UNSET
 
+from .._access.rights import Principal, Right
 from .._encoding.checked import InvalidValue
-from .._util.rights import Principal, Right
 from .._util.variables import names_variable
 from ..errors import ConfigError
 from ..tls import ClientTls, ListenerTls, PeerTls

@@ -8,8 +8,8 @@ from typing import Final
 import attrs
 from twisted.python.failure import Failure
 
-from .._util.admission import WITHOUT_SLOT, RequestKind
-from .._util.rights import ANYBODY, Principal, Right
+from .._access.admission import WITHOUT_SLOT, RequestKind
+from .._access.rights import ANYBODY, Principal, Right
 from ..errors import DomainError, RequestRefused
 from ._api import MAX_JSON_BYTES, ApiError
 from ._headers import Head

@@ -32,7 +32,7 @@ from twisted.web.http import RESPONSES, datetimeToString
 from twisted.web.resource import IResource, Resource
 from zope.interface import implementer
 
-from .._util.admission import WITHOUT_SLOT, RequestKind, TimeBudget
+from .._access.admission import WITHOUT_SLOT, RequestKind, TimeBudget
 from ..errors import Overloaded
 from ._channel import Channel
 from ._congestion import use_bbr

@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 from twisted.web.server import Site
 
-from .._util.admission import Admission, RefusalLog, RequestKind, TimeBudget
+from .._access.admission import Admission, RefusalLog, RequestKind, TimeBudget
 from .._util.histogram import Histogram
 from ._headers import Head, HttpRefusal, HttpResponse, Response, header_lines
 

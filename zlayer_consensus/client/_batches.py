@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
+from .._callers.waiting import Event, Waiter, wait
 from .._encoding.calls import (
     MAX_CALLS,
     PART,
@@ -22,12 +23,11 @@ from .._encoding.calls import (
     encode_calls,
     take_frames,
 )
-from .._util.waiting import Event, Waiter, wait
 from ..errors import DeadlineExceeded, PeerUnreachable
-from ._blocking import run_blocking
 from ._caller import Caller
-from ._driver import Loop, Request, node_timeout
-from ._responses import NOT_A_NODE, CallResponse, Response
+from ._drivers._blocking import run_blocking
+from ._drivers._driver import Loop, Request, node_timeout
+from ._drivers._responses import NOT_A_NODE, CallResponse, Response
 
 BATCH_BYTES: Final = 64 << 10
 """The size at which a batch is complete. A call that is as large needs a request of its own."""

@@ -7,10 +7,10 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from .._util.waiting import Slots
+from .._callers.waiting import Slots
 from ..errors import ClientClosed, PeerUnreachable
-from ._driver import Driver, Exchange, Request
-from ._responses import Response
+from ._drivers._driver import Driver, Exchange, Request
+from ._drivers._responses import Response
 from ._settings import KnownCluster
 
 _REQUESTS: Final = 64

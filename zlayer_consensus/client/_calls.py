@@ -8,12 +8,12 @@ from typing import Annotated, Any, Final, TypeVar
 
 from msgspec import Meta
 
+from .._callers.sessions import Sessions
 from .._encoding.calls import CONTENT_TYPE, RESULT, CallKind
-from .._util.sessions import Sessions
 from ..errors import ProposalTooLarge, RequestRefused
-from ._driver import JSON, Request
+from ._drivers._driver import JSON, Request
+from ._drivers._responses import CallResponse, Response, json_field
 from ._members import Members, Retry
-from ._responses import CallResponse, Response, json_field
 
 _T = TypeVar("_T")
 _SESSION: Any = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]

@@ -14,9 +14,9 @@ from .._member_calls import MemberCalls
 from .._util.clock import monotonic
 from ..status import LogPosition
 from ._cluster_calls import ClusterCalls
-from ._deferreds import ReactorThread, deferred_method
+from ._drivers._deferreds import ReactorThread, deferred_method
+from ._drivers._treq import TreqDriver
 from ._settings import KnownCluster, complete_settings
-from ._treq import TreqDriver
 
 if TYPE_CHECKING:
     from ..tls import ClientTls

@@ -8,17 +8,17 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
+from .._callers import waiting
+from .._callers.retries import is_temporary, pauses
+from .._callers.timeouts import check_timeout
 from .._member_calls import check_member, check_role
-from .._util import waiting
 from .._util.functions import check_function
-from .._util.retries import is_temporary, pauses
-from .._util.timeouts import check_timeout
 from ..errors import ConsensusError, DeadlineExceeded
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
-from ._driver import JSON, Driver, Request
+from ._drivers._driver import JSON, Driver, Request
+from ._drivers._responses import Parse, Response, json_as, json_field
 from ._members import STATUS, Members, Retry
-from ._responses import Parse, Response, json_as, json_field
 from ._settings import KnownCluster
 
 _T = TypeVar("_T")

@@ -10,10 +10,10 @@ from urllib.parse import urlencode
 from .._encoding.calls import ANY_IN_JSON
 from ._calls import Calls
 from ._cluster import ClusterClient
-from ._driver import JSON, Request
+from ._drivers._driver import JSON, Request
+from ._drivers._responses import Response, json_as
 from ._live_queries import LiveQueries
 from ._members import Retry
-from ._responses import Response, json_as
 
 _T = TypeVar("_T")
 

@@ -9,17 +9,17 @@ from itertools import count, islice
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
+from .._callers.retries import is_temporary
+from .._callers.timeouts import WAITING_FOR_RESULT
+from .._callers.waiting import Event, reply_margin, wait
 from .._encoding.calls import RESULT, Reply
 from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
-from .._util.read_sets import LiveResult
-from .._util.retries import is_temporary
-from .._util.timeouts import WAITING_FOR_RESULT
-from .._util.waiting import Event, reply_margin, wait
+from .._read_sets import LiveResult
 from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
 from ._calls import Calls, unparsed
-from ._driver import Loop
+from ._drivers._driver import Loop
+from ._drivers._responses import CallResponse
 from ._members import Members
-from ._responses import CallResponse
 
 _ROUND_SECONDS: Final = 30.0
 """The timeout of each call. It leaves time to try several silent members."""

@@ -12,9 +12,9 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
+from .._callers.retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
+from .._callers.waiting import Event, reply_margin, wait
 from .._encoding.calls import CallKind
-from .._util.retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
-from .._util.waiting import Event, reply_margin, wait
 from ..errors import (
     ClientClosed,
     ClusterUnreachable,
@@ -33,8 +33,8 @@ from ..errors import (
 )
 from ._batches import Batches
 from ._caller import Caller
-from ._driver import CLOSED_BY_PEER, Request, ResponseTruncated
-from ._responses import MALFORMED, NOT_A_NODE, Parse, Response
+from ._drivers._driver import CLOSED_BY_PEER, Request, ResponseTruncated
+from ._drivers._responses import MALFORMED, NOT_A_NODE, Parse, Response
 from ._settings import KnownCluster
 
 _AVOID_SECONDS: Final = 5.0

@@ -1,14 +1,14 @@
 """What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
 
-from ._api._route_types import HttpRequest as HttpRequest
-from ._api._route_types import HttpResponse as HttpResponse
-from ._api._route_types import Policy as Policy
-from ._api._route_types import RequestKind as RequestKind
-from ._api._route_types import TimeBudget as TimeBudget
-from ._api._route_types import ANYBODY as ANYBODY
-from ._api._route_types import Principal as Principal
-from ._api._route_types import Right as Right
-from ._api._components import Components as Components
+from ._api._web._route_types import HttpRequest as HttpRequest
+from ._api._web._route_types import HttpResponse as HttpResponse
+from ._api._web._route_types import Policy as Policy
+from ._api._web._route_types import RequestKind as RequestKind
+from ._api._web._route_types import TimeBudget as TimeBudget
+from ._api._web._route_types import ANYBODY as ANYBODY
+from ._api._web._route_types import Principal as Principal
+from ._api._web._route_types import Right as Right
+from ._api._monitoring._components import Components as Components
 from ._api._host import Host as Host
 from ._api._host import Listener as Listener
 from ._api._host import make_host as make_host

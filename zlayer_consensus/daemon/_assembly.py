@@ -12,18 +12,18 @@ from typing import Any, Final, NamedTuple
 from twisted.web.resource import Resource
 from zope.interface.interfaces import IMethod
 
+from .._access.admission import RequestKind, TimeBudget
 from .._config.clients import Clients
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
-from .._util.admission import RequestKind, TimeBudget
 from .._util.sync import replace_file
 from ..errors import StorageFailed, WrongIdentity
 from ..network import INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore
-from ._api._components import Components
-from ._api._errors import ErrorResponses
 from ._api._host import Host, Listener, make_host
+from ._api._monitoring._components import Components
 from ._api._page import PageResource
+from ._api._web._errors import ErrorResponses
 from ._application import blamed_on
 from ._config._model import NodeConfig
 

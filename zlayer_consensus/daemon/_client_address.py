@@ -14,8 +14,8 @@ from twisted.python.failure import Failure
 from twisted.web.client import Agent
 from twisted.web.http_headers import Headers
 
+from .._access.rights import Principal
 from .._http import Endpoints, reason_of
-from .._util.rights import Principal
 from ..node import ConsensusNode, until_right
 from ._config._model import NodeConfig
 

@@ -22,11 +22,11 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
+from .._access.admission import TimeBudget
 from .._config.consensus import ConsensusConfig
 from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
-from .._util.admission import TimeBudget
 from ..errors import AddressInUse, ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
 from ..network import ITransport
 from ..node import Application, ConsensusNode, InitialMember, as_application
@@ -40,11 +40,11 @@ from ..storage import (
     ThreadExecutor,
     read_identity,
 )
-from ._api._components import Components
-from ._api._errors import ErrorResponses
-from ._api._history import record_history
+from ._api._monitoring._components import Components
+from ._api._monitoring._history import record_history
+from ._api._monitoring._status import find_problems
 from ._api._mount import MountedResource
-from ._api._status import find_problems
+from ._api._web._errors import ErrorResponses
 from ._application import application_resource
 from ._assembly import (
     Recovering,

@@ -18,8 +18,8 @@ from ._commands import decode_result as decode_result
 from ._commands import encode as encode
 from ._commands import encode_query as encode_query
 from ._commands import load_result as load_result
-from ._machine import KeyValueMachine as KeyValueMachine
-from ._machine import TYPES as TYPES
+from ._state._machine import KeyValueMachine as KeyValueMachine
+from ._state._machine import TYPES as TYPES
 from ._model import bounds as bounds
 from ._model import Changes as Changes
 from ._model import Command as Command
@@ -63,7 +63,7 @@ from ._model import Txn as Txn
 from ._model import TxnResult as TxnResult
 from ._model import Watch as Watch
 from ._service import KeyValueService as KeyValueService
-from ._snapshot import BLOCK_ITEMS as BLOCK_ITEMS
-from ._store import HISTORY_CHANGES as HISTORY_CHANGES
+from ._state._snapshot import BLOCK_ITEMS as BLOCK_ITEMS
+from ._state._store import HISTORY_CHANGES as HISTORY_CHANGES
 from ._validation import validate as validate
 from ._watches import Watcher as Watcher

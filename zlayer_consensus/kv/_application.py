@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from ..node import Application
 from ._commands import APPLICATION_NAME
-from ._machine import TYPES, KeyValueMachine
+from ._state._machine import TYPES, KeyValueMachine
 
 if TYPE_CHECKING:
     from ..daemon import Host

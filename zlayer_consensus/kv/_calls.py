@@ -7,7 +7,7 @@ from typing import Final
 
 from twisted.internet.defer import Deferred
 
-from .._util.rights import Principal
+from .._access.rights import Principal
 from ..errors import DomainError, RequestRefused
 from ..node import Applied
 from ._commands import APPLICATION_NAME, AsClient, decode, decode_query, dump_result

@@ -10,13 +10,13 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from .._util.admission import TimeBudget
+from .._access.admission import TimeBudget
 from ..errors import Overloaded
 from ..node import Applied, ConsensusNode
-from ._machine import KeyValueMachine
 from ._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD, KeyValue, Range, RangeResult, Target, bounds
-from ._records import Pair, field_of, within_bounds
-from ._store import Store
+from ._state._machine import KeyValueMachine
+from ._state._records import Pair, field_of, within_bounds
+from ._state._store import Store
 
 OnPart = Callable[[RangeResult], Awaitable[object] | None]
 

@@ -10,16 +10,16 @@ import attrs
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 from twisted.logger import LogLevel
 
+from .._access.admission import RequestKind
+from .._access.rights import ANYBODY, Principal, Right
 from .._http import LimitedSite
-from .._util.admission import RequestKind
-from .._util.rights import ANYBODY, Principal, Right
 from ..daemon import Host
 from ..errors import ExitCode
 from ..node import Found, ProblemKind
 from ..status import Status
-from ._machine import KeyValueMachine
 from ._model import MAX_LEASES
 from ._service import KeyValueService
+from ._state._machine import KeyValueMachine
 
 _NEARLY: Final = 0.8
 """The fraction of a limit above which there is a warning."""

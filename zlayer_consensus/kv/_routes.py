@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred
 
+from .._access.rights import Right
 from .._http import (
     NO_STORE,
     READ_OPTIONS,
@@ -23,7 +24,6 @@ from .._http import (
     to_json,
     write_options,
 )
-from .._util.rights import Right
 from ..daemon import Host
 from ..node import Applied
 from ._model import (

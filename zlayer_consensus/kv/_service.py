@@ -9,12 +9,11 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
-from .._util.admission import TimeBudget
-from .._util.rights import ANYBODY, Principal, Right
+from .._access.admission import TimeBudget
+from .._access.rights import ANYBODY, Principal, Right
 from ..errors import ConsensusError
 from ..node import Applied, ConsensusNode
 from ._commands import AsClient, decode_result, dump_result, encode, frees_space
-from ._machine import KeyValueMachine
 from ._model import (
     MAX_KEY_BYTES,
     Command,
@@ -38,6 +37,7 @@ from ._model import (
     parts_of,
 )
 from ._reads import OnPart, RangeRead, Reader
+from ._state._machine import KeyValueMachine
 from ._validation import validate
 from ._watches import Watcher, Watches
 

@@ -19,11 +19,11 @@ from twisted.internet.defer import Deferred, DeferredLock
 
 from ..errors import DomainError
 from ..node import Change, SnapshotRestored
-from ._history import Event as KeyChange
-from ._machine import KeyValueMachine
 from ._model import MAX_RESULT_BYTES, Changes, Event, KeyValue, Watch, bounds, prefix_end
 from ._reads import Reader
-from ._store import Store
+from ._state._history import Event as KeyChange
+from ._state._machine import KeyValueMachine
+from ._state._store import Store
 
 _SCANNED: Final = 2000
 """A slice ends with the revision in which it has examined so many changes."""

@@ -10,9 +10,9 @@ from typing import Any, Literal, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from .._callers.timeouts import check_timeout
 from .._member_calls import MemberCalls, check_member, check_role
 from .._util.functions import check_function
-from .._util.timeouts import check_timeout
 from ..errors import (
     DeadlineExceeded,
 )

@@ -9,12 +9,12 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, fail
 
+from .._callers.timeouts import check_timeout
 from .._encoding.raft_types import Query
-from .._util.read_sets import LiveResult, ReadSet
-from .._util.timeouts import check_timeout
+from .._read_sets import LiveResult, ReadSet
 from ..errors import ConsensusError, DomainError
 from ..raft import Role
-from ._commands._queries import QueryCall
+from ._execution._queries import QueryCall
 from ._parts import Parts
 from ._runtime import Runtime
 

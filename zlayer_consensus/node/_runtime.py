@@ -12,8 +12,8 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IReactorThreads, IReactorTime
 from twisted.logger import Logger
 
+from .._access.admission import TimeBudget
 from .._config.consensus import ConsensusConfig
-from .._util.admission import TimeBudget
 from .._util.clock import monotonic
 from .._util.version import VERSION
 from ..errors import (
@@ -24,22 +24,22 @@ from ..network import INetwork
 from ..raft import Membership, RaftCore
 from ..status import Status
 from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, verify_machine
-from ._application import Application
-from ._commands._leader_work import LeaderWork
-from ._context import ChunkSizes, NodeContext
-from ._events import RecentEvents
+from ._application._application import Application
+from ._base._context import ChunkSizes, NodeContext
+from ._base._events import RecentEvents
+from ._base._lifecycle import Lifecycle
+from ._base._local_member import LocalMember
+from ._base._observers import Observers
+from ._base._slow_functions import SlowFunctions
+from ._base._workers import Worker, workers_for
 from ._health._loop_lag import LoopProbe
 from ._health._watchdog import Watchdog
-from ._lifecycle import Lifecycle
-from ._local_member import LocalMember
 from ._members._run_ids import RunIds
-from ._observers import Observers
 from ._parts import Parts
-from ._slow_functions import SlowFunctions
+from ._processors import choose_processor, declaration_of, give_threads
 from ._state._applied import AppliedState, load_newest_snapshot
 from ._state._recovery import recover
-from ._wiring import choose_processor, declaration_of, give_threads
-from ._workers import Worker, workers_for
+from ._writes._leader_work import LeaderWork
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar, Unpack
 from twisted.internet.defer import Deferred, fail
 
 from .._encoding.raft_types import Query
-from .._util.read_sets import LiveResult
+from .._read_sets import LiveResult
 from ..errors import (
     ConsensusError,
     DeadlineExceeded,
@@ -20,12 +20,12 @@ from ..network import Event
 from ..raft import Member, Membership
 from ..status import Status
 from ..storage import BackupHeader
-from ._backup import BackupReader
-from ._commands._proposal import Applied, Proposal, ProposeOptions
+from ._base._problems import Check
+from ._execution._proposal import Applied, Proposal, ProposeOptions
 from ._parts import Parts
-from ._problems import Check
 from ._reading import Reading
 from ._runtime import Runtime
+from ._snapshots._backup import BackupReader
 
 T = TypeVar("T")
 

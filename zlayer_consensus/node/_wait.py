@@ -9,10 +9,10 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
-from .._util.timeouts import check_timeout
+from .._callers.timeouts import check_timeout
 from ..errors import ConsensusError, DeadlineExceeded, MemberUnfit
 from ..status import Status
-from ._observers import Observers
+from ._base._observers import Observers
 
 _T = TypeVar("_T")
 

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred
 
 from .._encoding import cbor
 from .._encoding.method_calls import method_in
-from .._util.read_sets import EVERYTHING
+from .._read_sets import EVERYTHING
 from ..node import IDraft, ITask, Trial
 from ..status import ReleaseStatus, TaskStatus
 from ..storage import ApplyContext, IExecutor, InlineExecutor

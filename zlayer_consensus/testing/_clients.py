@@ -17,10 +17,10 @@ from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
 from .. import aio, blocking
+from .._callers.waiting import Event, wait
 from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite
-from .._util.waiting import Event, wait
 from ..client import AsyncioLoop, ClusterCalls, Exchange, TreqDriver
 from ..client import Response as HttpResponse
 from ..errors import ClientClosed
@@ -116,7 +116,7 @@ class _Waiter:
 
 
 class _Driver:
-    """A :class:`~zlayer_consensus.client._driver.Driver` that sends with treq."""
+    """A :class:`~zlayer_consensus.client._drivers._driver.Driver` that sends with treq."""
 
     background = None
 

@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from .._util.admission import TimeBudget
+from .._access.admission import TimeBudget
 from ..errors import ConsensusError, InvalidMessage, PeerUnreachable
 from ..network import (
     PROTOCOL_VERSION,

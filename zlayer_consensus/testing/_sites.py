@@ -11,10 +11,10 @@ from twisted.internet.interfaces import IProtocol, IProtocolFactory, IReactorTim
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
+from .._access.admission import TimeBudget
 from .._config.clients import Clients
 from .._config.consensus import ConsensusConfig
 from .._http import LimitedSite, SiteLimits, limited_site
-from .._util.admission import TimeBudget
 from ..daemon import Components, Listener, client_resource, make_host
 from ..node import Application, ConsensusNode
 from ._connections import Socket

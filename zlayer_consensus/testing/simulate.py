@@ -24,14 +24,14 @@ import click
 
 from ..errors import ExitCode
 from .linearizability import timeline
-from .simulation._plan import Plan
-from .simulation._plan_file import PlanFileError, describe, dump_plan, read_plan
+from .simulation._base._trace import Line
+from .simulation._plans._plan import Plan
+from .simulation._plans._plan_file import PlanFileError, describe, dump_plan, read_plan
+from .simulation._plans._scenario import Scenario
+from .simulation._plans._shrink import Shrunk, shrink
 from .simulation._pool import run_many
 from .simulation._report import VACUOUS_SHARE, Report
 from .simulation._run import Outcome, load_scenario, run_named, run_plan
-from .simulation._scenario import Scenario
-from .simulation._shrink import Shrunk, shrink
-from .simulation._trace import Line
 
 __all__ = ["main"]
 

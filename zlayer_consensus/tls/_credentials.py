@@ -13,7 +13,7 @@ from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamClientEndpoint
 from twisted.logger import Logger
 
-from .._util.admission import RefusalLog, abort_all
+from .._access.admission import RefusalLog, abort_all
 from ..errors import ConfigError
 from ._chains import (
     first_to_expire,

@@ -16,7 +16,7 @@ from twisted.protocols.tls import BufferingTLSTransport, TLSMemoryBIOFactory
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from .._util.admission import Admission, TimeBudget
+from .._access.admission import Admission, TimeBudget
 from ._connection import HandshakeFailed, TlsConnection
 
 _TURN_SECONDS: Final = 0.005

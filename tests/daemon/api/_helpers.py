@@ -11,8 +11,8 @@ from twisted.web.resource import Resource
 
 from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import client_resource
+from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
-from zlayer_consensus._util.rights import Principal, Right
 
 JSON = "application/json"
 

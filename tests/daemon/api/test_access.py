@@ -17,10 +17,10 @@ from twisted.web.server import Site
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
 from tests.kits.heads import head_for
 from tests.kits.hosts import client_resource
-from zlayer_consensus._util.rights import Principal, Right
+from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus.daemon import _api as api
 from zlayer_consensus.daemon._api._host import RESERVED
-from zlayer_consensus.daemon._api._routes import routes_of
+from zlayer_consensus.daemon._api._web._routes import routes_of
 from zlayer_consensus.errors import ConfigError
 
 

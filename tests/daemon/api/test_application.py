@@ -12,8 +12,8 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.functions import function_application
-from zlayer_consensus._util.rights import ANYBODY, Principal, Right
-from zlayer_consensus.daemon._api._application import ApplicationCalls
+from zlayer_consensus._access.rights import ANYBODY, Principal, Right
+from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.errors import RequestRefused, SessionExpired
 from zlayer_consensus.testing import Cluster
 

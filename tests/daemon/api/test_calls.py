@@ -9,9 +9,9 @@ from twisted.internet.defer import Deferred
 
 from tests.kits.etcd_wire import EtcdCase, Wire
 from zlayer_consensus import kv
+from zlayer_consensus._access.admission import RequestKind, TimeBudget
 from zlayer_consensus._encoding.calls import PART, RESULT, Reply, decode_error, take_frames
-from zlayer_consensus._util.admission import RequestKind, TimeBudget
-from zlayer_consensus.daemon._api import _calls
+from zlayer_consensus.daemon._api._clients import _calls
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 

@@ -22,10 +22,10 @@ from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import client_resource
 from tests.kits.turns import turn
+from zlayer_consensus._access.admission import TimeBudget
+from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
-from zlayer_consensus._util.admission import TimeBudget
-from zlayer_consensus._util.rights import Principal, Right
-from zlayer_consensus.daemon._api._components import Components
+from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
 

@@ -17,8 +17,8 @@ from tests.kits.examples import example
 from tests.kits.hosts import host_of
 from zlayer_consensus import kv
 from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKind, Right
+from zlayer_consensus.daemon._api._monitoring._status import find_problems
 from zlayer_consensus.daemon._api._resource import client_resource
-from zlayer_consensus.daemon._api._status import find_problems
 from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.node import Found, ProblemKind
 from zlayer_consensus.testing import Cluster

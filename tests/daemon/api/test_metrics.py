@@ -24,14 +24,14 @@ from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.fake_node import FakeNode
 from tests.kits.hosts import store_host
 from tests.kits.node_cluster import DiskCluster
+from zlayer_consensus._access.admission import TimeBudget
+from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._http._api import ApiError
-from zlayer_consensus._util.admission import TimeBudget
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
-from zlayer_consensus._util.rights import ANYBODY
-from zlayer_consensus.daemon._api._components import Components
-from zlayer_consensus.daemon._api._errors import ErrorResponses
-from zlayer_consensus.daemon._api._metrics import MetricsApi, NodeCollector
+from zlayer_consensus.daemon._api._monitoring._components import Components
+from zlayer_consensus.daemon._api._monitoring._metrics import MetricsApi, NodeCollector
 from zlayer_consensus.daemon._api._resource import client_resource
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError

@@ -18,11 +18,11 @@ from tests.kits.heads import head_for
 from tests.kits.hosts import client_resource
 from tests.kits.site import ClosingTransport
 from tests.kits.turns import turn
+from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
 from zlayer_consensus._http import Policy, Route
-from zlayer_consensus._util.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
-from zlayer_consensus.daemon._api._components import Components
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._api._mount import MountedResource
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
 
 

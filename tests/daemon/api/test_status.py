@@ -11,13 +11,13 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.etcd_wire import EtcdCase
 from zlayer_consensus.daemon import _backups
-from zlayer_consensus.daemon._api import _status
-from zlayer_consensus.daemon._api._components import Components
-from zlayer_consensus.daemon._api._errors import ErrorResponses
+from zlayer_consensus.daemon._api._monitoring import _status
+from zlayer_consensus.daemon._api._monitoring._components import Components
+from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.kv import _reports
-from zlayer_consensus.node import _problems
-from zlayer_consensus.node._evaluation import _problems as class_problems
+from zlayer_consensus.node._base import _problems
+from zlayer_consensus.node._classes import _problems as class_problems
 from zlayer_consensus.status import Problem, Status
 
 PROBLEMS_PAGE = Path(__file__).absolute().parents[3] / "docs" / "reference" / "problems.rst"

@@ -43,9 +43,9 @@ from zlayer_consensus.kv import (
     Target,
     Txn,
     TxnResult,
-    _machine,
 )
 from zlayer_consensus.kv._client import _backend, _lock_watch
+from zlayer_consensus.kv._state import _machine
 
 
 def collect(items: Any) -> tuple[list[Any], Deferred[Any]]:

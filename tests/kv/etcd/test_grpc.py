@@ -15,8 +15,8 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import ClientCall, GrpcClient, framed
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import Status
-from zlayer_consensus._util.admission import RequestKind
-from zlayer_consensus._util.rights import Principal, Right
+from zlayer_consensus._access.admission import RequestKind
+from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus.kv._etcd import streams
 from zlayer_consensus.kv._etcd.grpc._protobuf import message_class
 from zlayer_consensus.kv._model import MAX_TXN_TOTAL

@@ -24,9 +24,9 @@ from tests.kits.etcd_wire import EtcdCase
 from tests.kits.grpc import GrpcClient, framed, request_headers
 from tests.kits.node_cluster import log_lines
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import RequestKind, TimeBudget
-from zlayer_consensus._util.rights import Principal, Right
-from zlayer_consensus.daemon._api import _access
+from zlayer_consensus._access.admission import RequestKind, TimeBudget
+from zlayer_consensus._access.rights import Principal, Right
+from zlayer_consensus.daemon._api._web import _access
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.kv import _etcd as etcd

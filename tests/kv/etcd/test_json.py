@@ -17,9 +17,9 @@ from twisted.internet.testing import MemoryReactor
 from tests.kits.etcd_wire import NATIVE, EtcdCase, Wire, b64
 from tests.kits.node_cluster import log_lines
 from zlayer_consensus import errors
-from zlayer_consensus._util.admission import ABORTS_PER_TURN, RequestKind
-from zlayer_consensus._util.rights import Principal, Right
-from zlayer_consensus.daemon._api import _access
+from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind
+from zlayer_consensus._access.rights import Principal, Right
+from zlayer_consensus.daemon._api._web import _access
 from zlayer_consensus.kv import MAX_LEASES
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 

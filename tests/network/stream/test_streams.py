@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.turns import turn
-from zlayer_consensus._util.admission import TimeBudget
+from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage, NodeRemoved, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import (
     Envelope,

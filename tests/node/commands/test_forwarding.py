@@ -46,7 +46,7 @@ from zlayer_consensus.network import (
     encode_forwarded_error,
 )
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node._forwarding._server import DuplicateFilter
+from zlayer_consensus.node._writes._forward_server import DuplicateFilter
 from zlayer_consensus.raft import AppendRequest, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
 

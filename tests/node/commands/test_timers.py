@@ -13,7 +13,7 @@ from zope.interface import implementer_only
 
 from zlayer_consensus import ConsensusNode, DomainError, IStateMachine, MemStateMachine, TimerFired
 from zlayer_consensus.errors import ApplyFailed
-from zlayer_consensus.node._commands import _timers
+from zlayer_consensus.node._execution import _timers
 from zlayer_consensus.raft import EntryKind
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
 from zlayer_consensus.testing import StateMachineContract

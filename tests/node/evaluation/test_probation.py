@@ -10,9 +10,9 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.classes import ClassTestCase, spend
 from tests.kits.node_cluster import parts, problems_of
-from zlayer_consensus.daemon._api._status import without_texts
+from zlayer_consensus.daemon._api._monitoring._status import without_texts
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, OutOfSpace
-from zlayer_consensus.node._evaluation import _probation
+from zlayer_consensus.node._classes import _probation
 from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.replicated._records import RELEASE
 from zlayer_consensus.sqlite import ReplicatedDatabase

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
-from zlayer_consensus.node._clock import NodeClock
+from zlayer_consensus.node._base._clock import NodeClock
 from zlayer_consensus.node._health._loop_lag import LoopProbe
 from zlayer_consensus.status import LoopStatus
 

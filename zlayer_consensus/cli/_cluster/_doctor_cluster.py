@@ -1,7 +1,7 @@
 """Collects the problems that the members of a cluster report, and adds those that no single member can see.
 
 Each check is a function. To add one, write it and add it to the list at the end of this file. A problem that a node
-can see itself belongs in its registry, ``node/_problems.py``.
+can see itself belongs in its registry, ``node/_base/_problems.py``.
 """
 
 from __future__ import annotations

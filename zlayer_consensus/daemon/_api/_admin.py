@@ -9,6 +9,8 @@ from attrs import evolve
 from msgspec import Meta, Struct, to_builtins
 from twisted.web.iweb import IRequest
 
+from ..._access.admission import RequestKind
+from ..._access.rights import Right
 from ..._config.clients import Clients
 from ..._http import (
     ADMINISTER,
@@ -24,14 +26,12 @@ from ..._http import (
 )
 from ..._member_calls import is_member
 from ..._util.addresses import address_rule, name_rule
-from ..._util.admission import RequestKind
-from ..._util.rights import Right
 from ...errors import TargetMismatch
 from ...node import ConsensusNode
-from ._access import principal_of
-from ._components import Components
-from ._routes import route
-from ._status import full_status
+from ._monitoring._components import Components
+from ._monitoring._status import full_status
+from ._web._access import principal_of
+from ._web._routes import route
 
 _ID: Final = re.compile(r"[0-9]{1,19}", re.ASCII)
 _OPTIONS: Final = ("forward", "timeout")

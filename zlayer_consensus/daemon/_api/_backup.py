@@ -9,13 +9,13 @@ from twisted.internet.defer import CancelledError
 from twisted.logger import Logger
 from twisted.web.iweb import IRequest
 
+from ..._access.admission import RequestKind
+from ..._access.rights import Right
 from ..._http import READ_OPTIONS, Options, Outflow, Policy
-from ..._util.admission import RequestKind
-from ..._util.rights import Right
 from ...errors import Overloaded
 from ...node import BackupReader, ConsensusNode
-from ._access import principal_of
-from ._routes import route
+from ._web._access import principal_of
+from ._web._routes import route
 
 _log = Logger()
 

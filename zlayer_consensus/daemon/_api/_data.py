@@ -9,13 +9,13 @@ from attrs import evolve
 from msgspec import Meta, Struct
 from twisted.web.iweb import IRequest
 
+from ..._access.rights import Right
 from ..._http import ADMINISTER, ApiError, Options, bad, read_json, reply, reply_json
-from ..._util.rights import Right
 from ...node import ConsensusNode
 from ...replicated import ClassMachine, FieldsMachine, list_calls
-from ._access import principal_of
-from ._application import need
-from ._routes import route
+from ._clients._application import need
+from ._web._access import principal_of
+from ._web._routes import route
 
 _DEFAULT_LIMIT, _MAX_LIMIT = 20, 200
 _MAX_ITEMS: Final = 1000

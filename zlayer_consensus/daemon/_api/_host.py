@@ -11,22 +11,22 @@ from typing import TYPE_CHECKING, Final, Generic
 import attrs
 from twisted.internet.interfaces import IReactorTime
 
+from ..._access.admission import Admission, RequestKind, TimeBudget
+from ..._access.rights import Principal
 from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
 from ..._encoding.raft_types import Request, Response, State
 from ..._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
-from ..._util.admission import Admission, RequestKind, TimeBudget
-from ..._util.rights import Principal
 from ...node import Application, ConsensusNode, Found
 from ...status import Status
-from ._access import Gate
-from ._application import ApplicationCalls
-from ._calls import CallHandler
-from ._components import Components
-from ._errors import ErrorResponses
-from ._json_calls import JsonCalls
-from ._reports import Reports
-from ._streams import Streams
+from ._clients._application import ApplicationCalls
+from ._clients._calls import CallHandler
+from ._clients._json_calls import JsonCalls
+from ._monitoring._components import Components
+from ._monitoring._reports import Reports
+from ._web._access import Gate
+from ._web._errors import ErrorResponses
+from ._web._streams import Streams
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric

@@ -11,10 +11,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
+from ..._access.admission import abort_all
 from ..._http import BROWSER_HEADERS, reply
-from ..._util.admission import abort_all
 from ...errors import NodeStopped
-from ._errors import ErrorResponses
+from ._web._errors import ErrorResponses
 
 
 class MountedResource(Resource):

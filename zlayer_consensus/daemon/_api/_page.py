@@ -10,7 +10,7 @@ from twisted.web.http import CACHED
 from twisted.web.resource import Resource
 
 from ..._http import ApiError, not_found, reply
-from ._errors import ErrorResponses
+from ._web._errors import ErrorResponses
 
 _TYPES: Final = {
     "html": b"text/html; charset=utf-8",

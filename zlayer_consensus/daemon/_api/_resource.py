@@ -10,6 +10,8 @@ import attrs
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.web.resource import IResource, Resource
 
+from ..._access.admission import RequestKind
+from ..._access.rights import Principal, Right
 from ..._http import (
     MAX_JSON_BYTES,
     ApiError,
@@ -22,21 +24,19 @@ from ..._http import (
     Route,
     not_found,
 )
-from ..._util.admission import RequestKind
-from ..._util.rights import Principal, Right
-from ._access import Gate
 from ._admin import AdminApi
 from ._backup import BackupApi
-from ._calls import CALLS, CallsApi
+from ._clients._calls import CALLS, CallsApi
 from ._data import DataApi
-from ._errors import DirectResource, ErrorResponses
-from ._events import EventsApi
 from ._host import Host
-from ._metrics import MetricsApi, NodeCollector
+from ._monitoring._events import EventsApi
+from ._monitoring._metrics import MetricsApi, NodeCollector
 from ._page import PageResource
+from ._web._access import Gate
+from ._web._errors import DirectResource, ErrorResponses
 
 if TYPE_CHECKING:
-    from ._router import Endpoint, Router
+    from ._web._router import Endpoint, Router
 
 # The application's paths do not name keys, so they need the right for all keys.
 _APP_READ: Final = Policy(Right.READ, RequestKind.DATA, "app", 2 << 20, proposes_body=True)
@@ -54,7 +54,7 @@ def client_resource(
     :param history: the samples for the plots of the web page, oldest first.
     """
     # Klein imports the reactor, and a program that only imports this package may not have installed its own yet.
-    from ._router import Router
+    from ._web._router import Router
 
     node, listener = host.node, host.listener
     clock, errors, components = listener.clock, listener.errors, listener.components

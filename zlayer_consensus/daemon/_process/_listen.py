@@ -27,7 +27,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
-from ..._util.admission import ABORTS_PER_TURN, TimeBudget
+from ..._access.admission import ABORTS_PER_TURN, TimeBudget
 from ..._util.clock import monotonic
 from ...errors import AddressInUse, StorageError
 from ...storage import Layout, RealFileSystem

@@ -13,9 +13,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ..._util.local_retries import ClockTiming
-from ..._util.retries import is_temporary, pauses
-from ..._util.waiting import Slots
+from ..._callers.local_retries import ClockTiming
+from ..._callers.retries import is_temporary, pauses
+from ..._callers.waiting import Slots
 from ...client import Ending
 from ...errors import ClientClosed, ConsensusError, DomainError
 from .._model import Changes, DeleteResult, Revoke, Watch

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..._util.retries import SILENCE_TIMEOUT, pauses
+from ..._callers.retries import SILENCE_TIMEOUT, pauses
 from ...client import Ending
 from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
 from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from twisted.internet.defer import Deferred
 
-from ..._util.local_retries import ClockTiming, retry
-from ..._util.rights import ANYBODY
-from ..._util.sessions import Sessions
+from ..._access.rights import ANYBODY
+from ..._callers.local_retries import ClockTiming, retry
+from ..._callers.sessions import Sessions
 from ...client import Ending
 from ...errors import (
     ClientClosed,

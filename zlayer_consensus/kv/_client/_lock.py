@@ -15,7 +15,7 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from ..._util.timeouts import check_timeout
+from ..._callers.timeouts import check_timeout
 from ...client import Ending
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (

@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..._util.timeouts import check_timeout
+from ..._callers.timeouts import check_timeout
 from ...client import Ending
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch

@@ -14,7 +14,7 @@ from twisted.internet.defer import Deferred, DeferredLock
 from ... import kv
 
 if TYPE_CHECKING:
-    from ..._util.admission import TimeBudget
+    from ..._access.admission import TimeBudget
     from ...node import ConsensusNode
 
 SERVER_VERSION: Final = "3.5.13"

@@ -8,6 +8,8 @@ from typing import Any, Final
 from attrs import evolve
 from twisted.internet.defer import Deferred, succeed
 
+from ..._access.admission import RequestKind
+from ..._access.rights import Principal, Right
 from ..._http import (
     ADMINISTER,
     HEALTH,
@@ -25,8 +27,6 @@ from ..._http import (
     to_json,
     write_options,
 )
-from ..._util.admission import RequestKind
-from ..._util.rights import Principal, Right
 from ...daemon import Host
 from ...errors import ConsensusError, DomainError
 from ...node import Applied

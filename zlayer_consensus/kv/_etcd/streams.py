@@ -12,8 +12,8 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.python.failure import Failure
 
+from ..._access.admission import Admission, RequestKind, in_turns
 from ..._http import HttpRequest
-from ..._util.admission import Admission, RequestKind, in_turns
 from ...errors import DomainError, Overloaded
 from .._model import Changes, Watch
 from .._service import KeyValueService

@@ -21,8 +21,8 @@ from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 from twisted.web.server import NOT_DONE_YET
 
+from ..._access.admission import RefusalLog, TimeBudget
 from ..._http import Channel, Head, HttpResponse, Route, header_lines
-from ..._util.admission import RefusalLog, TimeBudget
 from ...errors import ConsensusError, PeerRefused
 from ...raft import VoteRequest
 from ...tls import certified_name

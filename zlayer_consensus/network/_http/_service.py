@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.resource import Resource
 
+from ..._access.admission import TimeBudget
 from ..._http import LimitedSite, SiteLimits, limited_site
-from ..._util.admission import TimeBudget
 from .._interfaces import Envelope, HasRaftService, IRaftService, raft_service_of
 from .._stream._frames import Traffic
 from ._server import RpcServer

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import DatagramProtocol
 
-from ..._util.admission import TimeBudget
+from ..._access.admission import TimeBudget
 from ._aioquic import ID_BYTES
 
 Address = tuple[str, int]

@@ -17,7 +17,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger, LogLevel
 from twisted.python.failure import Failure
 
-from ..._util.admission import RefusalLog, TimeBudget
+from ..._access.admission import RefusalLog, TimeBudget
 from ..._util.clock import monotonic
 from ...errors import ConsensusError, PeerRefused
 from ...raft import VoteRequest

@@ -7,10 +7,10 @@ from datetime import UTC, datetime
 from twisted.logger import LogLevel
 
 from ...raft import Member, Membership, PeerAlarm, RaftCore, SteppedDown, default_name, has_quorum, majority
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
+from .._base._problems import NO_QUORUM, Found
 from .._members._address_book import AddressBook
 from .._members._peers import Peers
-from .._problems import NO_QUORUM, Found
 
 _REASONS = {
     "no_quorum": (LogLevel.warn, "a majority of the voters does not respond"),

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from twisted.internet.defer import Deferred
 
 from ...raft import RaftCore, Role
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from .._driver import Driver
 from .._members._address_book import AddressBook
 from .._snapshots._transfer import SnapshotReceiver

@@ -13,9 +13,9 @@ from ... import raft
 from ...errors import InvalidMessage
 from ...network import MAX_STATUS_BYTES, Event, StatusReply, StatusRequest
 from ...status import MemberStatus, Status
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
+from .._base._problems import BACKGROUND_FAILED
 from .._members._peers import Peers
-from .._problems import BACKGROUND_FAILED
 
 _TIMEOUT: Final = 2.0
 """Seconds to wait for the status of a member."""

@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IReactorFromThreads
 from twisted.logger import Logger
 
 from ..._util.threads import blocking_call
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from ._loop_lag import LoopProbe
 
 _STEP_SECONDS: Final = 0.4

@@ -14,8 +14,8 @@ from ...errors import ClusterMismatch, ConsensusError, MembershipRefused, NotLea
 from ...network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ...raft import Member, Membership, RaftCore, Role
 from ...storage import ILogStore
-from .._context import NodeContext, Part
-from .._initial_members import name_digest
+from .._application._initial_members import name_digest
+from .._base._context import NodeContext, Part
 
 _RETRY_FROM = 0.1
 _RETRY_TO = 5.0

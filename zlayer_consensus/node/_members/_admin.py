@@ -9,8 +9,8 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
+from ..._callers.timeouts import check_timeout
 from ..._util.addresses import is_loopback
-from ..._util.timeouts import check_timeout
 from ...errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
 from ...network import IdentifyReply
 from ...raft import (
@@ -27,11 +27,11 @@ from ...raft import (
     schema_id,
 )
 from ...status import Status
-from .._context import NodeContext, Part
-from .._declaration import application_of
+from .._application._declaration import application_of
+from .._base._context import NodeContext, Part
+from .._base._log_limit import LogLimit
+from .._base._observers import Observers
 from .._driver import Driver
-from .._log_limit import LogLimit
-from .._observers import Observers
 from . import _operations as ops
 from ._address_book import AddressBook
 

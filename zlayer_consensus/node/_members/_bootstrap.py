@@ -33,14 +33,14 @@ from ...errors import (
 from ...network import IdentifyReply
 from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name, schema_id
 from ...storage import ILogStore
-from .._context import NodeContext, Part
-from .._declaration import Declaration
+from .._application._declaration import Declaration
+from .._application._initial_members import BY_COMMAND, InitialMember, cluster_id_of, decode_members, encode_members
+from .._base._context import NodeContext, Part
+from .._base._local_member import Outside
+from .._base._log_limit import LogLimit
+from .._base._observers import Observers
+from .._base._problems import RELEASE_DIFFERS, Found
 from .._driver import Driver
-from .._initial_members import BY_COMMAND, InitialMember, cluster_id_of, decode_members, encode_members
-from .._local_member import Outside
-from .._log_limit import LogLimit
-from .._observers import Observers
-from .._problems import RELEASE_DIFFERS, Found
 from ._address_book import AddressBook
 
 

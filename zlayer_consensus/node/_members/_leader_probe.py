@@ -8,7 +8,7 @@ from twisted.python.failure import Failure
 from ...errors import NodeStopped, PeerUnreachable
 from ...network import Envelope, ProbeReply, ProbeRequest, RpcReply
 from ...raft import LeaderContact, RaftCore
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from .._driver import Driver
 from ._peers import Peers
 

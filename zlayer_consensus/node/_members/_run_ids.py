@@ -18,7 +18,7 @@ from ...errors import DirectoryOutdated, InvalidMessage
 from ...network import Envelope
 from ...raft import NO_RUN_ID, NONCE_BYTES, Membership, RunId
 from ...storage import ILogStore
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 
 _LEAP = 1 << 32
 """A start count that grows by more than this comes from a faulty message, which must not shut a member out."""

@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from ..._util.backoff import backoff
 from ...errors import MembershipRefused
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from ._address_book import AddressBook
 
 _RETRY_FROM = 1.0

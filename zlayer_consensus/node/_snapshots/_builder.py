@@ -21,15 +21,15 @@ from ...errors import (
 )
 from ...raft import RaftCore, SnapshotPoint
 from ...storage import ISnapshotWriter, IStateMachineStore
-from .._commands._applier import Applier
-from .._commands._processor import CommandProcessor
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
+from .._base._lifecycle import end_all
+from .._base._problems import SNAPSHOT_FAILED, Found
 from .._driver import Driver
-from .._lifecycle import end_all
-from .._problems import SNAPSHOT_FAILED, Found
-from .._replies import describe
+from .._execution._processor import CommandProcessor
+from .._execution._replies import describe
 from .._state._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
 from .._state._space import Space
+from .._writes._applier import Applier
 
 _DEFAULT_ENTRIES = 10_000
 """The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""

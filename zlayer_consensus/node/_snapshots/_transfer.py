@@ -14,13 +14,13 @@ from ...errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, 
 from ...network import RpcReply, SnapshotChunk, SnapshotChunkReply
 from ...raft import LogId, RaftCore, Role, SendSnapshot
 from ...storage import ISnapshotReader, ISnapshotReceiver, IStateMachineStore, decode_manifest, encode_manifest
-from .._clock import Timer
-from .._commands._applier import Applier
-from .._context import NodeContext, Part
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
 from .._driver import Driver
 from .._members._peers import Peers
 from .._state._applied import AppliedState
 from .._state._space import Space
+from .._writes._applier import Applier
 from ._builder import SnapshotBuilder
 
 _BACK_OFF_FROM = 0.1

@@ -22,10 +22,10 @@ from ...network import MAX_DIGEST_BYTES, MAX_DIGESTS, DigestAt, DigestReply, Dig
 from ...raft import MAX_INDEX, EntryKind, Membership, NewEntry, RaftCore
 from ...status import DigestStatus
 from ...storage import IStopsIfDiverged
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
+from .._base._problems import STATES_DIFFER, Found
 from .._driver import Driver
 from .._members._peers import Peers
-from .._problems import STATES_DIFFER, Found
 from ._applied import AppliedState
 from ._digest_comparison import FAILED, RecordedDigest, describe_difference, majority_digests, unanimous_digest
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from twisted.internet.defer import CancelledError
 
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from ._applied import SLICE_SECONDS, AppliedState
 
 _LONG_SECONDS = 1.0

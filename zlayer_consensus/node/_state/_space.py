@@ -32,8 +32,8 @@ from ..._util.backoff import backoff
 from ...errors import ConsensusError, OutOfSpace
 from ...raft import RaftCore
 from ...storage import DiskSpace, ILogStore, IStateMachineStore
-from .._clock import Timer
-from .._context import NodeContext, Part
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
 from .._driver import Driver
 from ._applied import AppliedState
 

@@ -12,13 +12,13 @@ from ..._encoding.raft_types import RaftTypes
 from ...errors import ApplyFailed, ClusterTooOld, ConsensusError, DomainError, StorageFailed
 from ...raft import NEW_CLUSTER, Entry, EntryKind, Membership
 from ...storage import ApplyContext, FunctionStateMachine, INewCluster, IStateTimers, IStateVersions
-from .._commands._processor import Outcome
-from .._context import NodeContext, Part
-from .._declaration import shapes_in
-from .._observers import Observers
-from .._replies import KeptReply, describe, kept_reply
+from .._application._declaration import shapes_in
+from .._application._state_changes import CommandApplied, SnapshotRestored, TimerFired
+from .._base._context import NodeContext, Part
+from .._base._observers import Observers
+from .._execution._processor import Outcome
+from .._execution._replies import KeptReply, describe, kept_reply
 from .._state._applied import AppliedState
-from .._state_changes import CommandApplied, SnapshotRestored, TimerFired
 
 _FAILURE: Final = b"failure:"
 """Begins a no-op with which version 0.2.0 has recorded an exception as the result of an entry, whose index follows."""

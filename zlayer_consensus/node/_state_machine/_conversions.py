@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from ...storage import IStateMachineStore
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from .._state._digests import Digests
 
 _POLL_SECONDS: Final = 0.25

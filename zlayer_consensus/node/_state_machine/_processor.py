@@ -14,16 +14,16 @@ from ..._encoding.refusals import parts_of
 from ...errors import ConsensusError, DomainError, InvalidMessage, InvariantBroken
 from ...raft import Entry, EntryKind, NewEntry
 from ...storage import FunctionStateMachine, IStateDigest, IStateTimers
-from .._application import Application
-from .._commands._processor import CommandProcessor, Outcome
-from .._commands._proposal import Proposal
-from .._commands._queries import QueryCall
-from .._commands._timers import Timers
-from .._context import NodeContext
-from .._declaration import shapes_in
-from .._lifecycle import error_in
+from .._application._application import Application
+from .._application._declaration import shapes_in
+from .._base._context import NodeContext
+from .._base._lifecycle import error_in
+from .._execution._processor import CommandProcessor, Outcome
+from .._execution._proposal import Proposal
+from .._execution._queries import QueryCall
+from .._execution._replies import describe
+from .._execution._timers import Timers
 from .._parts import Parts
-from .._replies import describe
 from .._state._digest_comparison import RecordedDigest
 from ._applying import MachineApplier
 from ._conversions import Conversions

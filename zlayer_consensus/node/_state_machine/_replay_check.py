@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from ...errors import ReplayDiverged
 from ...raft import EntryKind
 from ...storage import ILogStore
-from .._context import NodeContext, Part
+from .._base._context import NodeContext, Part
 from .._state._applied import AppliedState
 from .._state._digest_comparison import RecordedDigest
 from .._state._digests import Digests

@@ -9,9 +9,9 @@ from ...errors import CommandTooNew, NotLeader, TypesChanged
 from ...network import MAX_DIGEST_KIND
 from ...raft import Membership
 from ...storage import FunctionStateMachine, IStateDigest, IStateMachine, IStateTimers
-from .._application import Application
-from .._declaration import INCOMPATIBLE_REMEDY, Declaration, shapes_in
-from .._replies import describe
+from .._application._application import Application
+from .._application._declaration import INCOMPATIBLE_REMEDY, Declaration, shapes_in
+from .._execution._replies import describe
 
 _WHOLE_STATE: Final = "whole state 1"
 """The kind of digest that a ``FunctionStateMachine`` has by default."""

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 from ..._encoding.typed import field_names
-from ..._util.read_sets import ReadSet
+from ..._read_sets import ReadSet
 from ..._util.threads import Interrupted
 from ...errors import ConversionError
 from ...node import IEvaluatingMachine, PausingQuery

@@ -7,8 +7,8 @@ Time, network, disks and processes are simulated, with faults; see ``docs/howto/
 
 from __future__ import annotations
 
-from ._actions import Propose, Read, Record
-from ._scenario import Scenario
+from ._plans._actions import Propose, Read, Record
+from ._plans._scenario import Scenario
 from ._simulate import SimulationFailed, simulate
 
 __all__ = ["Propose", "Read", "Record", "Scenario", "SimulationFailed", "simulate"]

@@ -37,18 +37,18 @@ from ...node import ConsensusNode, shapes_in
 from ...raft import MAX_TERM_JUMP, NO_LOG, Role
 from ...status import Status
 from .._memory_network import MemoryNetwork
-from ._checker import Checker
+from ._base._context import Context
+from ._checks._checker import Checker
+from ._checks._evidence import quorum
+from ._checks._quorums import Quorums
 from ._classes._replica import ClassReplica
-from ._cluster import SimulatedCluster
-from ._context import Context
+from ._clients._workload import Workload
 from ._coordination._coordination import Coordination
-from ._evidence import quorum
-from ._host import LATENESS, Host, Process
-from ._quorums import Quorums
-from ._traffic import Traffic
+from ._machines._cluster import SimulatedCluster
+from ._machines._host import LATENESS, Host, Process
+from ._machines._traffic import Traffic
+from ._machines._working_time import WorkingTime
 from ._trials import Trials
-from ._working_time import WorkingTime
-from ._workload import Workload
 
 _ELECTIONS = 20
 _ENTRY_BYTES = 100

@@ -23,12 +23,12 @@ from zope.interface import implementer
 from ..._util.functions import signature_of
 from ...errors import StorageError
 from ..linearizability import Counterexample
-from ._checker import Violation
-from ._plan import Plan
-from ._replica import ApplyBroken
-from ._scenario import Scenario
-from ._store import key_value_store
-from ._trace import Line
+from ._base._trace import Line
+from ._checks._checker import Violation
+from ._checks._replica import ApplyBroken
+from ._plans._plan import Plan
+from ._plans._scenario import Scenario
+from ._plans._store import key_value_store
 from ._world import World
 
 VERDICTS = ("passed", "safety", "liveness", "crash", "vacuous")

@@ -11,14 +11,14 @@ from typing import Any
 
 from ...node import Application
 from ..linearizability import Model
-from ._plan import Plan
-from ._plan_file import describe, dump_plan, read_plan
+from ._base._trace import Line
+from ._plans._plan import Plan
+from ._plans._plan_file import describe, dump_plan, read_plan
+from ._plans._scenario import Scenario
+from ._plans._shrink import shrink
+from ._plans._store import key_value_store
 from ._report import Report
 from ._run import Outcome, run_plan
-from ._scenario import Scenario
-from ._shrink import shrink
-from ._store import key_value_store
-from ._trace import Line
 
 _TRACE_LINES = 40
 

@@ -15,11 +15,11 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError
 from .._memory_network import MemoryNetwork
-from ._checker import Checker
-from ._cluster import SimulatedCluster
-from ._context import Context
-from ._host import Host
-from ._quorums import Quorums
+from ._base._context import Context
+from ._checks._checker import Checker
+from ._checks._quorums import Quorums
+from ._machines._cluster import SimulatedCluster
+from ._machines._host import Host
 
 _HEALTHY_DELAY = 0.002
 """The longest delay of a healthy link, and the mean latency of a healthy disk, in minimum election timeouts."""

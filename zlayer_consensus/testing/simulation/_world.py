@@ -8,11 +8,15 @@ from random import Random
 
 from ...raft import Entry
 from .._memory_network import MemoryNetwork
+from ._base._context import Context
+from ._base._time import ProcessClock, Timeline
+from ._base._trace import Line, Recorder
 from ._calm import Calm
-from ._checker import Checker
+from ._checks._checker import Checker
+from ._checks._ledger import Ledger
+from ._checks._quorums import Quorums
 from ._classes._ledger import ClassLedger
-from ._cluster import SimulatedCluster
-from ._context import Context
+from ._clients._workload import Workload
 from ._coordination._coordination import Coordination
 from ._faults._application import ApplicationFaults
 from ._faults._catalogue import Faults
@@ -25,17 +29,13 @@ from ._faults._network import NetworkFaults
 from ._faults._non_members import NonMemberFaults
 from ._faults._process import ProcessFaults
 from ._faults._snapshots import SnapshotFaults
-from ._host import Host, Process
-from ._ledger import Ledger
-from ._plan import Plan
-from ._quorums import Quorums
-from ._scenario import Scenario
-from ._time import ProcessClock, Timeline
-from ._trace import Line, Recorder
-from ._traffic import Traffic
+from ._machines._cluster import SimulatedCluster
+from ._machines._host import Host, Process
+from ._machines._traffic import Traffic
+from ._machines._working_time import WorkingTime
+from ._plans._plan import Plan
+from ._plans._scenario import Scenario
 from ._trials import Trials
-from ._working_time import WorkingTime
-from ._workload import Workload
 
 
 class World:

@@ -10,8 +10,8 @@ from typing import Any, Final, NamedTuple
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall
 
+from ...._access.admission import WITHOUT_SLOT, RequestKind
 from ...._http import HttpRequest, Route
-from ...._util.admission import WITHOUT_SLOT, RequestKind
 from .._errors import Code
 from ._connection import Http2Connection
 

@@ -22,8 +22,8 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from ...._access.admission import in_turns
 from ...._http import HTTP2_PREFACE, Connection
-from ...._util.admission import in_turns
 from .._errors import Code
 
 _MAX_STREAMS: Final = 1000

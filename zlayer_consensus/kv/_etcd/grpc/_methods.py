@@ -9,9 +9,9 @@ from typing import Any, Final, TypedDict, get_type_hints
 import attrs
 from msgspec import Struct
 
+from ...._access.admission import Admission
+from ...._access.rights import Principal
 from ...._http import Head, HttpRequest
-from ...._util.admission import Admission
-from ...._util.rights import Principal
 from ..._model import Range, RangeResult
 from ..._service import KeyValueService
 from .. import requests, responses

@@ -14,9 +14,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ...._access.admission import RequestKind
+from ...._access.rights import NOBODY
 from ...._http import Connection, Head, HttpRequest, LimitedSite, Route
-from ...._util.admission import RequestKind
-from ...._util.rights import NOBODY
 from ....errors import DomainError, Overloaded
 from .._errors import Code, EtcdError
 from ._call import Call, GrpcError, Method

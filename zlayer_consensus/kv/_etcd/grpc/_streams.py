@@ -11,7 +11,7 @@ from msgspec import Struct
 from twisted.internet.defer import DeferredSemaphore
 from twisted.python.failure import Failure
 
-from ...._util.admission import Admission
+from ...._access.admission import Admission
 from ....errors import DomainError, Overloaded, RequestRefused
 from ..._model import Changes, KeepAlive
 from ..._service import KeyValueService

@@ -31,11 +31,11 @@ from ....status import ReleaseStatus
 from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of, result_now
 from ..._difference import short
-from .._actions import Action, Logged
-from .._checker import Checker
-from .._ledger import Executed, Ledger, Source, by_value, differ
-from .._scenario import Scenario, Version
-from .._states import Summary
+from .._checks._checker import Checker
+from .._checks._ledger import Executed, Ledger, Source, by_value, differ
+from .._checks._states import Summary
+from .._plans._actions import Action, Logged
+from .._plans._scenario import Scenario, Version
 
 _NAMES: dict[int, str] = {
     EvaluatedKind.CALL: "call evaluated",

@@ -19,8 +19,8 @@ from ....replicated import RETURNED, TASK, task_id
 from ....storage import ApplyContext
 from ..._contracts._state_machine import digest_of
 from ..._node_internals import NodeInternals
-from .._replica import Proxy
-from .._scenario import Version
+from .._checks._replica import Proxy
+from .._plans._scenario import Version
 from ._ledger import ClassLedger, Reading, is_timeout
 from ._threads import Threads
 

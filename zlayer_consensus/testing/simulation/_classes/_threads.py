@@ -16,9 +16,9 @@ from twisted.python.monkey import MonkeyPatcher
 from zope.interface import implementer
 
 from ....storage import IExecutor
-from .._context import Context
-from .._executor import SimulatedExecutor
-from .._time import ProcessClock, Timer
+from .._base._context import Context
+from .._base._executor import SimulatedExecutor
+from .._base._time import ProcessClock, Timer
 
 _T = TypeVar("_T")
 

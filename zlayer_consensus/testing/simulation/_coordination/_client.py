@@ -12,9 +12,9 @@ from twisted.internet.task import deferLater
 
 from ....errors import ConsensusError, DomainError
 from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueClient, LeaseResult, Result, encode
-from .._checker import Checker
-from .._context import Context
-from .._time import ProcessClock
+from .._base._context import Context
+from .._base._time import ProcessClock
+from .._checks._checker import Checker
 from ._gateway import Gateway
 from ._http import Link, Sites
 from ._reference import Reference

@@ -13,12 +13,12 @@ from twisted.internet.defer import Deferred
 from ....errors import ConsensusError
 from ....kv import MIN_TTL, TYPES, Command, Compact, Delete, Grant, KeepAlive, Put, Revoke, TimeToLive, Txn
 from ....storage import ApplyContext
-from .._checker import Checker
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._ledger import Ledger
-from .._time import ProcessClock
-from .._working_time import WorkingTime
+from .._base._context import Context
+from .._base._time import ProcessClock
+from .._checks._checker import Checker
+from .._checks._ledger import Ledger
+from .._machines._cluster import SimulatedCluster
+from .._machines._working_time import WorkingTime
 from ._client import SimulatedClient, write_and_read
 from ._gateway import Connection, Gateway
 from ._http import Sites

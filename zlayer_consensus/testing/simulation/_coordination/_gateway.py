@@ -9,16 +9,16 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
-from ...._util.rights import ANYBODY
+from ...._access.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, NotLeader, OutcomeUnknown
 from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
 from ....node import Applied
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host, Process
-from .._ledger import Ledger
-from .._time import ProcessClock
-from .._working_time import WorkingTime
+from .._base._context import Context
+from .._base._time import ProcessClock
+from .._checks._ledger import Ledger
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host, Process
+from .._machines._working_time import WorkingTime
 from ._reference import Reference
 
 _T = TypeVar("_T")

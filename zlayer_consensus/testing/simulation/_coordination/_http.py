@@ -17,8 +17,8 @@ from ...._http import LimitedSite
 from ....kv import APPLICATION
 from ..._connections import Medium, Socket
 from ..._sites import CLIENT, Endpoint, HttpSocket, client_site
-from .._host import Process
-from .._time import ProcessClock
+from .._base._time import ProcessClock
+from .._machines._host import Process
 from ._gateway import Gateway
 
 

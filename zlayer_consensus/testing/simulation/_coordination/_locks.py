@@ -9,9 +9,9 @@ from twisted.internet.task import deferLater
 
 from ....errors import ConsensusError
 from ....kv import BaseKeyValueClient, Command, Delete, Event, KeyValue, Lock, Put, Revoke, Txn
-from .._checker import Checker
-from .._context import Context
-from .._time import ProcessClock
+from .._base._context import Context
+from .._base._time import ProcessClock
+from .._checks._checker import Checker
 from ._reference import Reference
 
 _NAME = b"locks/only"

@@ -25,8 +25,8 @@ from ....kv import (
     decode_result,
 )
 from ....storage import ApplyContext
-from .._checker import Checker
-from .._store import plain_command
+from .._checks._checker import Checker
+from .._plans._store import plain_command
 
 
 def in_range(key: bytes, start: bytes, range_end: bytes) -> bool:

@@ -7,13 +7,13 @@ from random import Random
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import deferLater
 
-from ...._util.rights import ANYBODY
+from ...._access.rights import ANYBODY
 from ....errors import ConsensusError, DomainError, RequestRefused
 from ....kv import TO_THE_END, BaseKeyValueClient, Changes, Event, KeyValueService, Watch, Watcher, prefix_end
 from ..._difference import short
-from .._checker import Checker
-from .._context import Context
-from .._host import Process
+from .._base._context import Context
+from .._checks._checker import Checker
+from .._machines._host import Process
 from ._reference import Reference, in_range
 
 _RANGES = (

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from random import Random
 
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host
-from .._replica import Replica
-from .._scenario import Scenario
-from .._working_time import WorkingTime
-from .._workload import Workload
+from .._base._context import Context
+from .._checks._replica import Replica
+from .._clients._workload import Workload
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host
+from .._machines._working_time import WorkingTime
+from .._plans._scenario import Scenario
 
 _PAUSE_LIMITS, _RETRY_SECONDS = 10, 1.0
 """After a timer has reached ``method_timeout``, its method pauses for so many limits, and it waits so many seconds."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from .._cluster import SimulatedCluster
-from .._plan import STAGED_KINDS, Fault
+from .._machines._cluster import SimulatedCluster
+from .._plans._plan import STAGED_KINDS, Fault
 from ._application import ApplicationFaults
 from ._copies import CopyFaults
 from ._disk import DiskFaults

@@ -6,10 +6,10 @@ from random import Random
 
 from ....storage import read_run_ids
 from ..._simfs import SimulatedFileSystem
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import LOG, Host
-from .._quorums import Quorums
+from .._base._context import Context
+from .._checks._quorums import Quorums
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import LOG, Host
 from ._disk import DiskFaults
 
 _TRIES = 20

@@ -8,11 +8,11 @@ from random import Random
 from ....errors import StorageFailed
 from ..._memory_network import MemoryNetwork
 from ..._simfs import SimulatedFileSystem
-from .._checker import Checker
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host
-from .._quorums import Quorums
+from .._base._context import Context
+from .._checks._checker import Checker
+from .._checks._quorums import Quorums
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host
 
 
 class DiskFaults:

@@ -7,10 +7,10 @@ from random import Random
 
 from ....network import Envelope, ProposeRequest, RpcRequest
 from ..._memory_network import MemoryNetwork
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host
-from .._workload import Workload
+from .._base._context import Context
+from .._clients._workload import Workload
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host
 from ._members import MemberFaults
 
 

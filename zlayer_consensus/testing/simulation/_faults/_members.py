@@ -13,10 +13,10 @@ from twisted.python.failure import Failure
 from ....errors import MembershipRefused, NotLeader, TransferInProgress
 from ....node import ConsensusNode
 from ..._node_internals import NodeInternals
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host
-from .._quorums import Change, Quorums
+from .._base._context import Context
+from .._checks._quorums import Change, Quorums
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host
 
 _MOST_HOSTS = 9
 

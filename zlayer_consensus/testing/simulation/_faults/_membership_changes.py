@@ -9,11 +9,11 @@ from random import Random
 
 from ....raft import Membership
 from ..._memory_network import MemoryNetwork
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host
-from .._quorums import Quorums
-from .._workload import Workload
+from .._base._context import Context
+from .._checks._quorums import Quorums
+from .._clients._workload import Workload
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host
 from ._members import MemberFaults
 
 

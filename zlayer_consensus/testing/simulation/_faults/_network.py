@@ -7,8 +7,8 @@ from random import Random
 
 from ..._connections import PACKET_BYTES
 from ..._memory_network import MemoryNetwork
-from .._cluster import SimulatedCluster
-from .._context import Context
+from .._base._context import Context
+from .._machines._cluster import SimulatedCluster
 
 Pair = tuple[str, str]
 

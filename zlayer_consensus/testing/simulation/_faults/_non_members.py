@@ -22,10 +22,10 @@ from ....raft import (
     VoteRequest,
 )
 from ..._memory_network import MemoryNetwork
-from .._checker import Checker
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Process
+from .._base._context import Context
+from .._checks._checker import Checker
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Process
 
 _NON_MEMBER_ID = 1000
 """The node id of the non-member. No run has that many nodes."""

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import OPERATIONS, Host
-from .._traffic import Traffic
-from .._working_time import WorkingTime
+from .._base._context import Context
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import OPERATIONS, Host
+from .._machines._traffic import Traffic
+from .._machines._working_time import WorkingTime
 
 _SHORT_LISTS = (("write",), ("sync",), ("sync",), ("sync",), ("rename",), ("remove",), ("sync_dir",), ("create",))
 

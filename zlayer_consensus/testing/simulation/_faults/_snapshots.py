@@ -9,11 +9,11 @@ from random import Random
 from twisted.internet.defer import Deferred, succeed
 
 from ..._memory_network import MemoryNetwork
-from .._cluster import SimulatedCluster
-from .._context import Context
-from .._host import Host, Process
-from .._quorums import Quorums
-from .._workload import Workload
+from .._base._context import Context
+from .._checks._quorums import Quorums
+from .._clients._workload import Workload
+from .._machines._cluster import SimulatedCluster
+from .._machines._host import Host, Process
 from ._disk import DiskFaults
 from ._members import MemberFaults
 from ._process import ProcessFaults

@@ -1,0 +1,1 @@
+"""What the callers of a cluster share, whether they are clients or nodes: sessions, retries and timeouts."""

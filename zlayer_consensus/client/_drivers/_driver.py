@@ -1,0 +1,175 @@
+"""What the client needs of a driver: time, and the exchange of a request for its response."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Mapping
+from types import MappingProxyType
+from typing import Any, Final, NamedTuple, Protocol
+
+from ..._callers.waiting import Event, Timing, reply_margin
+from ..._encoding.calls import MAX_RESPONSE_BYTES, CallKind
+from ...errors import PeerUnreachable
+from ._responses import Response
+
+IDLE_CONNECTIONS: Final = 64
+"""How many unused connections a driver keeps for each member."""
+IDLE_TIMEOUT: Final = 50.0
+"""Seconds. Nodes close idle connections after 75, and a request that races with that would have an unknown outcome."""
+CLOSED_BY_PEER: Final = "Connection closed by the other side"
+JSON: Final = {"Content-Type": "application/json"}
+_LONGEST_WAIT: Final = 300.0
+"""The largest ``timeout`` that nodes accept, in seconds."""
+
+
+def node_timeout(seconds: float) -> float:
+    """Return the timeout that makes a node respond within ``seconds``."""
+    return min(max(seconds - reply_margin(seconds), 0.001), _LONGEST_WAIT)
+
+
+class Request(NamedTuple):
+    """A request that can be sent to any member.
+
+    :param target: path and query, already percent-encoded.
+    :param waits: whether the node may wait for the cluster before it responds, and so takes a ``timeout``.
+    :param is_long: whether a healthy node may be silent for minutes before it responds.
+    :param silence: seconds of silence that end the first attempt, if the request is urgent, as a keepalive is.
+    :param stream: for a response without an end, and only with Twisted: returns a protocol for its body, given the
+        node's URL. The request is then complete with the head of a successful response.
+    :param call: the kind, the session and the sequence, if this is one call for a batch. The body is then its data.
+    :param required_header: in lower case. No chunk of a response without this header is passed to the consumer.
+    :param needs_cluster: whether only a node that belongs to a cluster may get it.
+    :param member: the URL of the member to try first, in place of the leader.
+    """
+
+    method: str
+    target: str
+    body: bytes = b""
+    headers: Mapping[str, str] = MappingProxyType({})
+    waits: bool = False
+    is_long: bool = False
+    silence: float | None = None
+    stream: Callable[[str], Any] | None = None
+    call: tuple[CallKind, int, int] | None = None
+    required_header: bytes = b""
+    needs_cluster: bool = True
+    member: str = ""
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether this is a call for live queries, which the node may hold."""
+        return self.call is not None and self.call[0] is CallKind.WATCH
+
+    def limited(self, seconds: float) -> Request:
+        """Return the request with a timeout that makes the node respond within ``seconds``."""
+        if not self.waits:
+            return self
+        timeout = node_timeout(seconds)
+        return self._replace(target=f"{self.target}{'&' if '?' in self.target else '?'}timeout={timeout:.3f}")
+
+
+class ResponseTruncated(PeerUnreachable):
+    """A response was truncated after part of its body had been passed to the consumer."""
+
+
+class Exchange:
+    """One request, until the last byte of its response. The driver reports what happens, and enforces :attr:`due`.
+
+    See :meth:`Caller.call` for the parameters.
+    """
+
+    def __init__(
+        self,
+        timing: Timing,
+        url: str,
+        request: Request,
+        headers: Mapping[str, str],
+        silence: float,
+        timeout: float,
+        on_chunk: Callable[[bytes], object] | None,
+    ) -> None:
+        self.url = url
+        self.request = request
+        self.headers = headers
+        self.started = timing.seconds()
+        self.due = self.started + min(silence, timeout)
+        """When the exchange fails, unless it makes progress. A connection or a handshake is no progress."""
+        self._timing = timing
+        self._silence = silence
+        self._timeout = timeout
+        self._on_chunk = on_chunk
+        self._body = bytearray()
+        self._has_progressed = self._has_delivered = False
+
+    def progressed(self) -> None:
+        """Record that the node has taken a part of a large request, or has sent a part of the response."""
+        self._has_progressed = True
+        self.due = min(self._timing.seconds() + self._silence, self.started + self._timeout)
+
+    def received(self, status: int, headers: Mapping[bytes, bytes], data: bytes) -> None:
+        """Take a chunk of the response's body. This raises what the consumer raises.
+
+        :raises PeerUnreachable: if the body is too large.
+        """
+        if self._on_chunk is not None and (self._has_delivered or self._is_for_consumer(status, headers)):
+            self._has_delivered = True
+            self._on_chunk(data)
+        elif len(self._body) + len(data) <= MAX_RESPONSE_BYTES:
+            self._body += data
+        else:
+            self._body.clear()
+            raise self.failure(f"the response had more than {MAX_RESPONSE_BYTES:,} bytes", sent=True)
+
+    def _is_for_consumer(self, status: int, headers: Mapping[bytes, bytes]) -> bool:
+        name = self.request.required_header
+        return status == 200 and (not name or name in map(bytes.lower, headers))
+
+    def response(self, status: int, headers: Mapping[bytes, bytes]) -> Response:
+        """Return the complete response."""
+        return Response(status, headers, bytes(self._body))
+
+    @property
+    def timeout_reason(self) -> str:
+        """Why the exchange fails at :attr:`due`."""
+        if self._has_progressed and self.due >= self.started + self._timeout:
+            return f"the transfer was not complete within {round(self._timeout, 1):g} s"
+        return f"no response within {round(min(self._silence, self._timeout), 1):g} s"
+
+    def failure(self, reason: str, sent: bool) -> PeerUnreachable:
+        """Return the error of the exchange. ``sent`` is false if the node has certainly not executed the request."""
+        return (ResponseTruncated if self._has_delivered else PeerUnreachable)(self.url, reason, sent)
+
+
+class Loop(Protocol):
+    """An event loop, on which calls share batches. Equal objects stand for the same loop."""
+
+    def spawn(self, work: Coroutine[Any, Any, None], ended: Callable[[], object]) -> None:
+        """Run a coroutine beside the caller.
+
+        :param ended: called when it has ended in any way, and the waiters that it has woken have had their turn.
+        """
+
+
+class Driver(Timing, Protocol):
+    """Supplies connections and time. The coroutines of a blocking driver, and so those of the client, never suspend."""
+
+    closed: Event[Any]
+    """Set by :meth:`close`."""
+
+    @property
+    def background(self) -> Loop | None:
+        """A loop that is certain to go on running when no call is in progress."""
+
+    def loop(self) -> Loop | None:
+        """Return the caller's event loop; None if the caller blocks."""
+
+    async def exchange(self, exchange: Exchange) -> Response:
+        """Send a request, and read its response. If that ends in any other way, never use the connection again.
+
+        :raises PeerUnreachable: that of :meth:`Exchange.failure`.
+        """
+
+    def warn(self, text: str) -> None:
+        """Log a warning, in the way of the programs that use this driver."""
+
+    async def close(self) -> None:
+        """End all exchanges at once, and close all connections."""

@@ -1,0 +1,209 @@
+"""The driver for Twisted, which sends with treq."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Final, Self
+from urllib.parse import urlsplit
+
+from treq.client import HTTPClient
+from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.error import ConnectingCancelledError, ConnectionDone
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.protocol import Protocol, connectionDone
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web.client import Agent, ResponseDone
+from twisted.web.http_headers import Headers
+from twisted.web.iweb import IAgent, IResponse
+
+from ..._callers.local_retries import ClockTiming
+from ..._callers.waiting import Event
+from ..._http import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
+from ...errors import ClientClosed
+from ...tls import refuses_certificate
+from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
+from ._responses import Response
+
+if TYPE_CHECKING:
+    from ...tls import ClientTls
+
+_CONNECT_TIMEOUT: Final = 5.0
+
+
+class TreqDriver(ClockTiming):
+    """A :class:`~._driver.Driver`, and its own loop.
+
+    :param clock: for the timeouts.
+    :param agent: replaces the default agent and its connection pool.
+    """
+
+    def __init__(self, reactor: Any, clock: IReactorTime, tls: ClientTls | None, agent: IAgent | None) -> None:
+        super().__init__(clock)
+        self.closed = Event[Any]()
+        self._reactor = reactor
+        # A call tries the members in turn, and cannot afford to wait on a dead connection to each of them.
+        self._endpoints = Endpoints(reactor, _CONNECT_TIMEOUT, tls, together=True)
+        self._pool = make_pool(reactor, IDLE_CONNECTIONS, IDLE_TIMEOUT)
+        self._agent = agent
+        self._clients: dict[str, HTTPClient] = {}
+        """Keyed by host, because with TLS each host must present its own certificate."""
+        self._transfers: dict[_Transfer, None] = {}
+
+    def loop(self) -> Self:
+        """Return this object."""
+        return self
+
+    background = property(loop)
+
+    def spawn(self, work: Coroutine[Any, Any, None], ended: Callable[[], object]) -> None:
+        """See :meth:`Loop.spawn`."""
+
+        async def run() -> None:
+            await work
+            self._resume(ended)
+
+        _ = Deferred.fromCoroutine(run())
+
+    async def exchange(self, exchange: Exchange) -> Response:
+        """See :meth:`Driver.exchange`."""
+        transfer = _Transfer(self.clock, exchange)
+        self._transfers[transfer] = None
+        try:
+            return await transfer.start(self._client(exchange.url), self._reactor)
+        finally:
+            self._transfers.pop(transfer, None)
+
+    def _client(self, url: str) -> HTTPClient:
+        host = urlsplit(url).hostname or ""
+        if host not in self._clients:
+            agent = self._agent or Agent.usingEndpointFactory(self._reactor, self._endpoints.towards(host), self._pool)
+            self._clients[host] = make_client(agent)
+        return self._clients[host]
+
+    def warn(self, text: str) -> None:
+        """See :meth:`Driver.warn`."""
+        Logger("zlayer_consensus.client").warn("{text}", text=text)
+
+    async def close(self) -> None:
+        """See :meth:`Driver.close`."""
+        self.closed.set()
+        while self._transfers:
+            self._transfers.popitem()[0].abandon(str(ClientClosed()))
+        self._endpoints.abort()
+        # Aborted connections are closed one turn of the reactor later.
+        await deferLater(self._reactor, 0)
+        await self._pool.closeCachedConnections()
+
+
+class _Transfer:
+    """Executes one exchange."""
+
+    def __init__(self, clock: IReactorTime, exchange: Exchange) -> None:
+        self._clock = clock
+        self._exchange = exchange
+        request = exchange.request
+        self._body = None if request.method == "GET" else BytesProducer(request.body, self._uploaded)
+        self._timer = clock.callLater(max(0.0, exchange.due - clock.seconds()), self._timed_out)
+        self._response: Deferred[Any] | None = None
+        self._abandoned = ""
+        """Why the client aborted the request, or empty."""
+
+    def start(self, http: HTTPClient, reactor: Any) -> Deferred[Response]:
+        """Send the request."""
+        exchange = self._exchange
+        self._response = http.request(
+            exchange.request.method,
+            ReadyUrl(exchange.url + exchange.request.target),
+            headers=Headers({name: [value] for name, value in exchange.headers.items()}),
+            data=self._body,
+            cookies=NO_COOKIES,
+            allow_redirects=False,
+            unbuffered=True,
+            reactor=reactor,
+        )
+        return self._response.addCallback(self._read).addErrback(self._failed).addBoth(self._ended)
+
+    def abandon(self, reason: str) -> None:
+        """Fail the request, and close its connection."""
+        assert self._response is not None
+        self._abandoned = reason
+        self._response.cancel()
+
+    def _read(self, response: IResponse) -> Deferred[Response]:
+        exchange = self._exchange
+        headers = {name: values[0] for name, values in response.headers.getAllRawHeaders()}
+        if exchange.request.stream is not None and response.code == 200:
+            protocol = exchange.request.stream(exchange.url)
+            response.deliverBody(protocol)
+            return succeed(Response(response.code, headers, b"", protocol))
+
+        def received(data: bytes) -> None:
+            exchange.received(response.code, headers, data)
+            self._progressed()
+
+        self._progressed()
+        reader = _Reader(received)
+        response.deliverBody(reader)
+        return reader.done.addCallback(lambda _: exchange.response(response.code, headers))
+
+    def _uploaded(self, size: int) -> None:
+        if size:  # an established connection does not prove that the node is healthy
+            self._progressed()
+
+    def _progressed(self) -> None:
+        self._exchange.progressed()
+        if self._timer.active():
+            self._timer.reset(max(0.0, self._exchange.due - self._clock.seconds()))
+
+    def _timed_out(self) -> None:
+        self.abandon(self._exchange.timeout_reason)
+
+    def _failed(self, failure: Failure) -> Failure:
+        cause = cause_of(failure)
+        if isinstance(cause, _ConsumerFailed):
+            return Failure(cause.error)
+        if not self._abandoned and isinstance(cause, CancelledError | ConnectingCancelledError):
+            return Failure(CancelledError())
+        sent = self._body is None or self._body.is_written
+        reason = self._abandoned or (CLOSED_BY_PEER if isinstance(cause, ConnectionDone) else reason_of(failure))
+        return Failure(self._exchange.failure(reason, sent and not refuses_certificate(cause)))
+
+    def _ended(self, result: Any) -> Any:
+        if self._timer.active():
+            self._timer.cancel()
+        return result
+
+
+class _ConsumerFailed(Exception):
+    def __init__(self, error: Exception) -> None:
+        super().__init__()
+        self.error = error
+
+
+class _Reader(Protocol):
+    """Reads the body of a response. ``done`` fires at its end; cancelling it closes the connection."""
+
+    def __init__(self, on_chunk: Callable[[bytes], object]) -> None:
+        self.done: Deferred[None] = Deferred(lambda _: self._close())
+        self._on_chunk = on_chunk
+
+    def dataReceived(self, data: bytes) -> None:
+        """Pass a chunk to the consumer."""
+        if self.done.called:
+            return
+        try:
+            self._on_chunk(data)
+        except Exception as error:
+            self._close()
+            self.done.errback(_ConsumerFailed(error))
+
+    def connectionLost(self, reason: Failure = connectionDone) -> None:
+        """Fire ``done``."""
+        if not self.done.called:
+            self.done.callback(None) if reason.check(ResponseDone) else self.done.errback(reason)
+
+    def _close(self) -> None:
+        if self.transport is not None:
+            self.transport.loseConnection()

@@ -1,0 +1,1 @@
+"""The commands, queries and live queries that clients send to an application."""

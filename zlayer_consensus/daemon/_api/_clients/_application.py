@@ -1,0 +1,193 @@
+"""Executes the commands and queries that clients send to an application."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from twisted.internet.defer import Deferred, execute, fail
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from ...._access.admission import RefusalLog
+from ...._access.rights import ANYBODY, Principal, Right
+from ...._callers.timeouts import MAX_TIMEOUT
+from ...._encoding import cbor
+from ...._encoding.plain import check_numbers
+from ...._encoding.raft_types import EncodedCommand
+from ...._encoding.refusals import parts_of
+from ...._encoding.typed import BytesCodec
+from ...._read_sets import LiveResult
+from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
+from ....node import Application, Applied, ConsensusNode, describe
+
+FEW_VALUES: Final = 1024
+"""Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
+
+_T = TypeVar("_T")
+
+
+class ApplicationCalls:
+    """Checks a client's rights, decodes its call with the types that are open to clients, and passes it to the node.
+
+    :meth:`propose` and :meth:`query` report every error through their Deferred.
+    """
+
+    _log = Logger("zlayer_consensus.daemon")
+
+    def __init__(self, node: ConsensusNode, application: Application) -> None:
+        self.name = node.metrics().application
+        self._node = node
+        self._application = application
+        self._types = application.types
+        self._failures = RefusalLog(self._log, node.clock.seconds)
+
+    def propose(
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        session: int,
+        sequence: int,
+        timeout: float,
+        forward: bool | None = None,
+    ) -> Deferred[Applied[bytes]]:
+        """Propose an encoded command; fires with the index of its entry, and its encoded result."""
+        end = self._node.clock.seconds() + timeout
+
+        def convert() -> EncodedCommand:
+            # It is encoded again. So no client chooses the bytes in the log, and all limits hold.
+            command = self._decode(self._types.client_command_codec, data, "command")
+            return EncodedCommand(command, self._types.encode_request(command))
+
+        def check(encoded: EncodedCommand) -> Deferred[Applied[bytes]]:
+            frees_space, serving = self._check(client, encoded.command), self._node.serving
+
+            def propose(seconds: float) -> Deferred[Applied[bytes]]:
+                return serving.propose_encoded(
+                    encoded,
+                    session=session,
+                    sequence=sequence,
+                    timeout=seconds,
+                    forward=forward,
+                    frees_space=frees_space,
+                )
+
+            if session and client is not ANYBODY:
+                return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
+            return propose(self.left(end))
+
+        return self._convert(client, Right.WRITE, convert, data, timeout).addCallback(check)
+
+    def _check(self, client: Principal, command: Any) -> bool:
+        """Have the application check a command; return whether it frees space."""
+        check_client, frees_space = self._application.check_client, self._application.frees_space
+        try:
+            if check_client is not None and (returned := check_client(client.name, command)) is not None:
+                raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
+            return frees_space is not None and bool(frees_space(command))
+        except DomainError as error:
+            raise CommandRefused(*parts_of(error)) from error
+        except Exception as error:  # a faulty check must not let the command pass
+            raise self._check_failed(client, command, Failure()) from error
+
+    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
+        """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
+        end = self._node.clock.seconds() + timeout
+        decode = partial(self._decode, self._types.client_query_codec, data, "query")
+        converting = self._convert(client, Right.READ, decode, data, timeout)
+        return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end)))
+
+    def next_result(self, client: Principal, data: bytes, known: bytes) -> Deferred[LiveResult]:
+        """Wait until an encoded query has a result in this node's state whose digest is not ``known``."""
+        converting = self._live_query(client, data)
+        return converting.addCallback(self._next_encoded, known)
+
+    def _next_encoded(self, converted: tuple[Any, Hashable], known: bytes) -> Deferred[LiveResult]:
+        return self._node.serving.next_encoded(*converted, known)
+
+    async def first_true_result(self, client: Principal, data: bytes) -> bytes:
+        """Wait until an encoded query is true in this node's state; return its encoded result."""
+        converted, known = await self._live_query(client, data), b""
+        codec = self._types.result_codec(converted[0], large=True)
+        while True:
+            known, result = await self._next_encoded(converted, known)
+            if has_many_values(result) or codec.decode(result):
+                return result
+
+    def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable]]:
+        def convert() -> tuple[Any, Hashable]:
+            query = self._decode(self._types.client_query_codec, data, "query")
+            return query, self._types.query_key(query)
+
+        need(client, Right.READ, "send queries")
+        self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too
+        return (
+            self._node.serving.convert(convert, len(data), MAX_TIMEOUT) if has_many_values(data) else execute(convert)
+        )
+
+    def left(self, end: float) -> float:
+        """Return the timeout for the rest of a call that has to end at a certain time."""
+        return max(0.001, end - self._node.clock.seconds())
+
+    def _convert(
+        self, client: Principal, right: Right, convert: Callable[[], _T], data: bytes, timeout: float
+    ) -> Deferred[_T]:
+        """Check a client's right, and convert its call: at once, or in a thread if it has many values."""
+        try:
+            need(client, right, "propose commands" if right is Right.WRITE else "send queries")
+        except RequestRefused as error:
+            return fail(error)
+        is_large = has_many_values(data)
+        converting = self._node.serving.convert(convert, len(data), timeout) if is_large else execute(convert)
+        return converting.addErrback(self._redirect)
+
+    def _decode(self, codec: Any, data: bytes, what: str) -> Any:
+        """Decode a call. Any thread may call this."""
+        if not isinstance(codec, BytesCodec):
+            check_numbers(data, what)
+        try:
+            return codec.decode(data)
+        except ConversionError as error:
+            if (unknown := self._types.unknown_call(data, error)) is None:
+                raise
+            raise unknown from None
+        except Exception as error:  # the codecs are made for data that one of them has encoded
+            raise ConversionError(what, "declared", describe(error)) from error
+
+    def _redirect(self, failure: Failure) -> Failure:
+        """Send the client to the leader if this member does not know a call of a class. The leader may."""
+        error = failure.value
+        if isinstance(error, UnknownCall) and (redirection := self._node.serving.redirection(error.method)):
+            raise redirection
+        return failure
+
+    def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
+        """Log an exception of the application, and return the error for the client."""
+        assert failure.value is not None
+        name = type(call).__qualname__ if self._application.description is None else call.name
+        message = f"the check of {name} has failed with {describe(failure.value)}"
+        self._failures.log(
+            "A call of client {client} is refused, because {problem}",
+            client=client.name,
+            problem=message,
+            log_failure=failure,
+        )
+        return RequestRefused("check_failed", message)
+
+
+def has_many_values(data: bytes) -> bool:
+    """Return whether an encoded call or result has too many values to be converted in the event loop."""
+    try:
+        cbor.check_count(data, FEW_VALUES)
+    except cbor.CborError:
+        return True
+    return False
+
+
+def need(client: Principal, right: Right, action: str) -> None:
+    """Refuse a client that lacks a right for all keys."""
+    if not client.may(right):
+        message = f'the client {client.name} may not {action}; that needs {right.value} = [""]'
+        raise RequestRefused("forbidden", message, {"right": right.value})

@@ -1,0 +1,403 @@
+"""The endpoint of our own clients: batches of commands and queries, for any application."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
+
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
+
+from ...._access.admission import Admission, RequestKind, TimeBudget, in_turns
+from ...._access.rights import Principal, Right
+from ...._encoding.calls import (
+    ANY_IN_JSON,
+    CONTENT_TYPE,
+    MAX_REPLY_BYTES,
+    NOT_YET,
+    PART,
+    RESULT,
+    WAIT_HEADER,
+    WAIT_SECONDS,
+    Call,
+    CallKind,
+    Reply,
+    decode_calls,
+    encode_error,
+    encode_frame,
+)
+from ...._http import (
+    BATCH_LABEL,
+    ApiError,
+    HttpRequest,
+    HttpResponse,
+    LimitedSite,
+    Options,
+    Policy,
+    Response,
+    Stream,
+    header_lines,
+    text_of,
+)
+from ....errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused, ResultUnavailable
+from ....node import Applied, ConsensusNode
+from .._web._errors import ErrorResponses
+from .._web._streams import Streams
+from ._live_queries import LiveQueryCalls
+
+_FRAME_BYTES: Final = 256 << 10
+"""Replies of this size together are sent at once. No further call of the batch starts until that is possible."""
+_FRAME_SECONDS: Final = 0.01
+"""How long a reply waits for the others of its batch."""
+_ALIVE_SECONDS: Final = 1.0
+"""Seconds between the empty frames that tell a client that its queries are still running."""
+_WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
+_HEADERS: Final = header_lines({b"Content-Type": CONTENT_TYPE.encode()})
+_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait", CallKind.WATCH: "wait"}
+
+CALLS: Final = Policy(
+    tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
+)
+"""The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
+
+OnPart = Callable[[bytes], Awaitable[object]]
+
+
+class CallHandler(Protocol):
+    """Decodes, checks and executes the calls of one application. That includes the client's rights and its session."""
+
+    name: str
+    """The name by which clients ask for the application."""
+
+    def propose(
+        self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
+    ) -> Awaitable[Applied[bytes]]:
+        """Execute a command. A ``DomainError`` other than ``CommandRefused`` must be its result."""
+
+    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: OnPart) -> Awaitable[bytes]:
+        """Execute a query on this node's state, which is as recent as the client has asked for.
+
+        :param on_part: sends a part of a large result in advance.
+        """
+
+
+class _Group(NamedTuple):
+    """The calls of a request that are of one kind, and start together.
+
+    :param calls: those that have not started yet, with their positions in the request.
+    :param holder: who takes their slots.
+    :param started: when the request was executed, from which their timeouts count.
+    """
+
+    handler: CallHandler
+    request: HttpRequest
+    replies: _Replies
+    kind: CallKind
+    calls: deque[tuple[int, Call]]
+    holder: str
+    started: float
+
+
+class CallsApi:
+    """Serves ``/v1/calls`` for one node.
+
+    :param admission: provides a slot for each call.
+    :param site: counts the calls; None in another program's site.
+    """
+
+    def __init__(
+        self,
+        node: ConsensusNode,
+        handler: CallHandler,
+        json_handler: CallHandler | None,
+        streams: Streams,
+        errors: ErrorResponses,
+        clock: IReactorTime,
+        admission: Admission,
+        site: LimitedSite | None,
+    ) -> None:
+        self._node = node
+        self._name = handler.name
+        self._handlers = {handler.name.encode(): handler, b"*": handler, ANY_IN_JSON.encode(): json_handler}
+        self._streams = streams
+        self._errors = errors
+        self._clock = clock
+        self._admission = admission
+        self._budget = admission.budget
+        self._site = site
+        self._live = LiveQueryCalls(node, clock, admission)
+
+    def serve(self, request: HttpRequest) -> Deferred[Response]:
+        """Serve ``POST /v1/calls``."""
+        head = request.head
+        if b"?" in head.target:
+            Options(head.target, ())
+        wanted, name = head.header(b"x-zlayer-application") or b"", self._name
+        if (handler := self._handlers.get(wanted)) is None:
+            message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
+            if wanted in self._handlers:
+                message = f"the application {name!r} has no commands and queries that clients can send in JSON"
+            raise ApiError(409, "other_application", message, application=name)
+        try:
+            calls = decode_calls(request.body)
+            longest_wait_ms = _longest_wait_ms(head.header(_WAIT_HEADER))
+        except ValueError as error:
+            raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
+        create_stream = partial(self._streams.create, request, content_type=CONTENT_TYPE.encode())
+        replies = _Replies(len(calls), request.principal, create_stream, self._clock, self._budget, self._site)
+        groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
+        for position, call in enumerate(calls):
+            wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
+            groups[call.kind, wait_ms].append((position, call))
+        holder, started = request.client, self._clock.seconds()
+        for (kind, wait_ms), group in groups.items():
+            self._admit(_Group(handler, request, replies, kind, group, holder, started), wait_ms / 1000)
+        return replies.response
+
+    def _admit(self, group: _Group, wait: float) -> None:
+        """Take slots for the calls, and start them when the node can serve them.
+
+        :param wait: the seconds for which queries wait, together, for the leader or for a state that can be read.
+        """
+        for position, call in list(group.calls):
+            try:
+                if position:  # the first has the request's slot
+                    self._admission.enter(RequestKind.DATA, group.holder)
+            except Overloaded as error:
+                group.calls.remove((position, call))
+                self._ended(Failure(error), group, position, has_slot=False)
+        if group.kind is CallKind.COMMAND or not group.calls:
+            self._start(group)
+        elif group.kind is CallKind.STALE_QUERY:
+            self._start_after(maybeDeferred(self._node.read_state, lambda _: None, timeout=wait, stale=True), group)
+        else:
+            self._start_after(maybeDeferred(self._node.ensure_linearizable, timeout=wait), group)
+
+    def _start_after(self, waiting: Deferred[Any], group: _Group, has_turn: bool = False) -> None:
+        """Start the remaining calls when a Deferred fires. If it fails, so do they."""
+
+        def waited(outcome: object) -> None:
+            if isinstance(outcome, Failure):
+                for position, _ in group.calls:
+                    self._ended(outcome, group, position)
+            else:
+                self._start(group, has_turn)
+
+        group.replies.calls.append(waiting.addBoth(waited))
+
+    def _start(self, group: _Group, has_turn: bool = False) -> None:
+        """Start the calls one after the other, as far as this turn of the event loop and the response allow.
+
+        :param has_turn: whether the next call has already waited for both.
+        """
+        _, request, replies, kind, calls, _, started = group
+        while calls:
+            # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
+            may_wait = not has_turn and (calls[0][0] or kind is not CallKind.COMMAND)
+            if may_wait and (replies.is_full or self._budget.over):
+                self._start_after(Deferred.fromCoroutine(self._wait(request.principal, replies)), group, has_turn=True)
+                return
+            has_turn = False
+            position, call = calls.popleft()
+            timeout = max(0.001, started + call.timeout_ms / 1000 - self._clock.seconds())
+            running = maybeDeferred(self._execute, group, position, call, timeout)
+            replies.calls.append(running.addBoth(self._ended, group, position))
+        if replies.unfinished and kind in (CallKind.QUERY, CallKind.STALE_QUERY):
+            replies.keep_alive(self._clock.seconds() - started)
+
+    def _execute(self, group: _Group, position: int, call: Call, timeout: float) -> Any:
+        handler, client = group.handler, group.request.principal
+        if call.kind is CallKind.WAIT:
+            return self._live.wait_until_true(handler, group.request, call.data, min(timeout, WAIT_SECONDS))
+        if call.kind is CallKind.WATCH:
+            encode_error = partial(self._encode_error, group.request)
+            return self._live.watch(handler, group.request, call.data, min(timeout, WAIT_SECONDS), encode_error)
+        if call.kind is CallKind.COMMAND:
+            return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
+        on_part = partial(self._send_part, client, group.replies, position)
+        return handler.query(client, call.data, timeout=timeout, on_part=on_part)
+
+    def _ended(self, outcome: Any, group: _Group, position: int, has_slot: bool = True) -> None:
+        """Return the slot of a call, count it, and add its reply."""
+        _, request, replies, kind, _, holder, started = group
+        if position and has_slot:
+            self._admission.leave(RequestKind.DATA, holder)
+        if not isinstance(outcome, Failure):
+            log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
+            reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
+            if len(reply.data) > MAX_REPLY_BYTES:
+                reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
+        elif replies.has_ended and outcome.check(CancelledError):
+            return
+        else:  # a defect, too, fails only this call
+            reply = Reply(position, *self._encode_error(request, outcome.value), 0)
+        if self._site is not None:
+            self._site.count_request(_LABELS.get(kind, "query"), reply.status, self._clock.seconds() - started)
+        replies.add(reply)
+
+    async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
+        replies.add(Reply(position, PART, data, 0))
+        del data  # it has to be freed once it is written
+        await self._wait(client, replies)
+
+    async def _wait(self, client: Principal, replies: _Replies) -> None:
+        """Wait for a turn of the event loop in which the response has room for a result."""
+        await self._budget.wait(client.name)
+        while replies.is_full:
+            await replies.room()
+            await self._budget.wait(client.name)
+
+    def _encode_error(self, request: HttpRequest, error: Any) -> tuple[int, bytes]:
+        described = self._errors.describe(error, request.head)
+        code, attributes = described.code, described.attributes
+        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
+            request.refused(described)
+        if isinstance(error, DomainError):  # its class tells the client whether the command was applied
+            code, attributes = error.code, {"reason": error.reason, "message": error.message, "details": error.details}
+        try:
+            return described.status, encode_error(code, described.message, attributes)
+        except ConversionError:
+            return InternalError.http_status, encode_error(InternalError.code, str(InternalError()), {})
+
+
+def _too_large(reply: Reply) -> Exception:
+    problem = f"it has {len(reply.data):,} bytes, and a client takes at most {MAX_REPLY_BYTES:,}"
+    if reply.log_index:
+        return ResultUnavailable(reply.log_index, problem)
+    return ConversionError("result", "declared", problem)
+
+
+def _longest_wait_ms(header: bytes | None) -> int:
+    if header is None:
+        return sys.maxsize
+    if not header.isdigit() or len(header) > 9 or not int(header):
+        raise ValueError(f"{WAIT_HEADER} must be a positive number")
+    return int(header)
+
+
+class _Replies:
+    """The replies to one batch that have not been written yet.
+
+    :param count: the number of calls.
+    :param create_stream: is called if a frame has to be written before all calls have ended.
+    """
+
+    def __init__(
+        self,
+        count: int,
+        client: Principal,
+        create_stream: Callable[[], Stream],
+        clock: IReactorTime,
+        budget: TimeBudget,
+        site: LimitedSite | None,
+    ) -> None:
+        self.response: Deferred[Response] = Deferred(self._cancelled)
+        """The route's result. It fires when the first frame is due."""
+        self.has_ended = False
+        self.unfinished = count
+        self.calls: list[Deferred[Any]] = []
+        """What has been started for the batch, and has to be cancelled if the response ends early."""
+        self._client = client
+        self._create_stream = create_stream
+        self._clock = clock
+        self._budget = budget
+        self._site = site
+        self._replies: list[Reply] = []
+        self._size = 0
+        self._keeps_alive = False
+        self._timer: IDelayedCall | None = None
+        self._sending: Deferred[bytes] | None = None
+        self._due: Deferred[None] | None = None
+        self._waiting: list[Deferred[None]] = []
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the client has to read before more results should be produced."""
+        return self._size >= _FRAME_BYTES
+
+    def room(self) -> Deferred[None]:
+        """Wait until the replies have been written."""
+        self._waiting.append(Deferred())
+        return self._waiting[-1]
+
+    def add(self, reply: Reply) -> None:
+        """Send a reply: at once if it is the last one or large, and otherwise soon."""
+        if self.has_ended:
+            return
+        self._replies.append(reply)
+        self._size += len(reply.data)
+        self.unfinished -= reply.status != PART
+        if self.is_full or not self.unfinished:
+            self._wake()
+            if self.is_full and self._site is not None:  # commands cannot wait with their results
+                self._site.admission.keep(self, self._size)
+        elif self._timer is None:
+            self._timer = self._clock.callLater(_FRAME_SECONDS, self._wake)
+        elif len(self._replies) == 1 and self._timer.active():  # it was for an empty frame
+            self._timer.reset(_FRAME_SECONDS)
+
+    def keep_alive(self, silent_for: float = 0.0) -> None:
+        """From now on, send a frame at intervals even if it is empty, so that the client does not give up."""
+        self._keeps_alive = True
+        if self._timer is None and self.unfinished and not self.has_ended:
+            self._timer = self._clock.callLater(max(0.0, _ALIVE_SECONDS - silent_for), self._wake)
+
+    def forfeit(self) -> None:
+        """End the response, because others need the memory."""
+        if self._sending is not None:
+            self._sending.cancel()
+
+    def _wake(self) -> None:
+        """Write the frame that is due. Usually the first one is the whole response."""
+        if self.response.called:
+            due, self._due = self._due, None
+            if due is not None:
+                due.callback(None)
+        elif not self.unfinished:
+            self.response.callback(HttpResponse(200, _HEADERS, self._end()))
+        else:
+            stream = self._create_stream()
+            sending = self._sending = Deferred.fromCoroutine(self._send(stream))
+            _ = stream.respond(sending).chainDeferred(self.response)
+
+    async def _send(self, stream: Stream) -> bytes:
+        """Write frames, and return the last one."""
+        try:
+            while self.unfinished:
+                if self.is_full or (self._timer is not None and not self._timer.active()):
+                    await stream.write(self._take_frame())
+                else:
+                    self._due = Deferred()
+                    await self._due
+        finally:
+            last = self._end()
+        return last
+
+    def _cancelled(self, _response: object) -> None:
+        self._end()
+
+    def _end(self) -> bytes:
+        """Cancel the calls that have not ended, and return the last frame."""
+        self.has_ended, self._due, self._sending = True, None, None
+        last = self._take_frame()
+        if self.unfinished:
+            _ = in_turns(self._budget, self.calls, Deferred.cancel, self._client.name)
+        return last
+
+    def _take_frame(self) -> bytes:
+        if self._timer is not None and self._timer.active():
+            self._timer.cancel()
+        if self.is_full and self._site is not None:
+            self._site.admission.keep(self, 0)
+        replies, waiting = self._replies, self._waiting
+        self._replies, self._size, self._timer, self._waiting = [], 0, None, []
+        if self._keeps_alive:
+            self.keep_alive()
+        for each in waiting:
+            if not each.called:
+                each.callback(None)
+        return encode_frame(replies)

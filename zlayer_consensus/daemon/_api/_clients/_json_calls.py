@@ -1,0 +1,132 @@
+"""Commands and queries in JSON, for ``curl``, the command line and other languages."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any, Final
+
+import msgspec
+
+from ...._access.rights import Principal, Right
+from ...._encoding.json import EXACT_NUMBERS
+from ...._encoding.raft_types import RaftTypes
+from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
+from ...._read_sets import LiveResult
+from ....errors import ConversionError, RequestRefused, ResultUnavailable
+from ....node import Applied, ConsensusNode, describe
+from ._application import FEW_VALUES, ApplicationCalls, has_many_values, need
+
+_MAX_VALUES: Final = 1 << 14
+"""That many are parsed in the event loop."""
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+
+
+class JsonCalls:
+    """Converts a call from JSON, and its result to JSON. In between, it is like the call of any other client."""
+
+    def __init__(self, node: ConsensusNode, calls: ApplicationCalls, types: RaftTypes, timeout: float) -> None:
+        self.name = calls.name
+        self._node = node
+        self._calls = calls
+        self._types = types
+        self._timeout = timeout
+        self._commands, self._queries = types.signatures(queries=False), types.signatures(queries=True)
+
+    async def serve(self, request: HttpRequest) -> HttpResponse:
+        """Serve ``POST /v1/calls/NAME``, whose body has the arguments."""
+        name = b"/".join(request.segments[2:]).decode("utf-8", "replace")
+        client, data = request.principal, b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
+        if name in self._queries:
+            given = Options(request.head.target, READ_OPTIONS)
+            end = self._node.clock.seconds() + (given.timeout or self._timeout)
+            need(client, Right.READ, "send queries")
+            if not given.stale:
+                await self._node.ensure_linearizable(**given.keywords)
+            result = await self.query(client, data, timeout=max(0.001, end - self._node.clock.seconds()))
+        else:
+            options: dict[str, Any] = {"session": 0, "sequence": 0} | write_options(request.head)
+            options["timeout"] = options.get("timeout") or self._timeout
+            _, result = await self.propose(client, data, **options)
+        return HttpResponse.of(b'{"result":%b}\n' % result, "application/json")
+
+    async def propose(
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        session: int,
+        sequence: int,
+        timeout: float,
+        forward: bool | None = None,
+    ) -> Applied[bytes]:
+        """See :meth:`CallHandler.propose`."""
+        end = self._node.clock.seconds() + timeout
+        command, data = await self._convert(client, data, timeout, is_query=False)
+        index, result = await self._calls.propose(
+            client, data, session=session, sequence=sequence, timeout=self._calls.left(end), forward=forward
+        )
+        try:
+            return Applied(index, await self._as_json(self._types.response_codec(command), result))
+        except Exception as error:  # any other error would tell the client that the command was not applied
+            raise ResultUnavailable(index, describe(error)) from error
+
+    async def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> bytes:
+        """See :meth:`CallHandler.query`."""
+        end = self._node.clock.seconds() + timeout
+        query, data = await self._convert(client, data, timeout, is_query=True)
+        result = await self._calls.query(client, data, timeout=self._calls.left(end))
+        return await self._as_json(self._types.result_codec(query, large=True), result)
+
+    async def next_result(self, client: Principal, data: bytes, known: bytes) -> LiveResult:
+        """See :meth:`ApplicationCalls.next_result`."""
+        query, data = await self._convert(client, data, self._timeout, is_query=True)
+        digest, result = await self._calls.next_result(client, data, known)
+        return LiveResult(digest, await self._as_json(self._types.result_codec(query, large=True), result))
+
+    async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> tuple[Any, bytes]:
+        """Return a call, and the encoding in which other clients would send it."""
+        what, known = ("query", self._queries) if is_query else ("command", self._commands)
+        need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
+        try:
+            if _marks_in(data) > _MAX_VALUES and _marks_in(_STRING.sub(b"", data)) > _MAX_VALUES:
+                raise ValueError(f"it has more than {_MAX_VALUES} values; send it with a client in Python")
+            [(name, arguments)] = json.loads(data, **EXACT_NUMBERS).items()
+        except (AttributeError, ValueError, RecursionError) as error:
+            raise ConversionError(what, "JSON", str(error)) from None
+        if name not in known and (is_query or self._types.client_commands is not Any):
+            release, redirect = self._node.metrics().release, self._node.serving.redirection(name)
+            if release is not None and release.number != release.leading and redirect:
+                raise redirect
+            lists = (("commands", self._commands), ("queries", self._queries))
+            listed = "".join(
+                f"\n{title}:" + "".join(f"\n  {each}" for each in it.values()) for title, it in lists if it
+            )
+            details = {title: list(it.values()) for title, it in lists}
+            raise RequestRefused(
+                "unknown_method", f"{self.name} has no {what} {name[:80]!r} for clients{listed}", details
+            )
+        if not isinstance(arguments, dict):
+            raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
+        codec = self._types.client_query_codec if is_query else self._types.client_command_codec
+
+        def convert() -> tuple[Any, bytes]:
+            try:
+                call = codec.from_json({name: arguments})
+            except RecursionError:
+                raise ConversionError(what, name, "it is nested too deeply") from None
+            return call, codec.encode(call)
+
+        is_large = _marks_in(data) > FEW_VALUES
+        return await self._node.serving.convert(convert, len(data), timeout) if is_large else convert()
+
+    async def _as_json(self, codec: Any, data: bytes) -> bytes:
+        def convert() -> bytes:
+            return msgspec.json.encode(codec.to_json(codec.decode(data)))
+
+        is_large = has_many_values(data)
+        return await self._node.serving.convert(convert, len(data), self._timeout) if is_large else convert()
+
+
+def _marks_in(data: bytes) -> int:
+    return sum(map(data.count, b",[{"))

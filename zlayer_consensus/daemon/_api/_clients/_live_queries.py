@@ -1,0 +1,223 @@
+"""The live queries of clients. Each client has a set of waits: short calls change it, and a long poll collects results.
+
+Nothing is sent twice. If a response is lost, the counts of results differ, and the client starts a new set.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from secrets import token_bytes
+from typing import Any, Final, TypeAlias
+
+from twisted.internet.defer import CancelledError, Deferred, maybeDeferred
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.python.failure import Failure
+
+from ...._access.admission import Admission, RequestKind, in_turns
+from ...._access.rights import Principal, Right
+from ...._encoding.calls import MAX_REPLY_BYTES, RESULT, WAIT_SECONDS
+from ...._encoding.live_queries import Wait, WaitReply, decode_changes, encode_results
+from ...._http import HttpRequest
+from ...._read_sets import LiveResult
+from ....errors import ConversionError, MemberUnfit, NodeStopped, NotLeader, Overloaded, RequestRefused
+from ....node import ConsensusNode
+from ._application import ApplicationCalls, need
+from ._json_calls import JsonCalls
+
+_MAX_WAITS: Final = 100_000
+_MAX_CLIENT_WAITS: Final = 50_000
+"""A set counts as a wait, too, and a large query as one for each KiB."""
+_MAX_CLIENT_BYTES: Final = 16 << 20
+"""While a client has not collected so many bytes of results, it has to ask again for further ones."""
+_REPLY_BYTES: Final = 256 << 10
+_OVERHEAD_BYTES: Final = 128
+_KEPT_SECONDS: Final = 20.0
+"""For so long, a set is kept without a call."""
+
+_EncodeError: TypeAlias = Callable[[Any], tuple[int, bytes]]
+
+
+class _Set:
+    """The waits of one event loop of a client, or the one of a thread."""
+
+    def __init__(self, request: HttpRequest, drop: Callable[[_Set], None], clock: IReactorTime) -> None:
+        self.id = token_bytes(16)
+        self.principal, self.client = request.principal, request.client
+        self.waits: dict[int, Deferred[Any]] = {}
+        self.ready: deque[WaitReply] = deque()
+        self.ready_bytes = 0
+        self.collected = 0
+        self.is_single = False
+        """Whether it is that of a thread, and ends with its wait."""
+        self.poll: Deferred[None] | None = None
+        self.expiry: IDelayedCall = clock.callLater(_KEPT_SECONDS, drop, self)
+        self._drop = drop
+
+    def wake(self) -> None:
+        """End the poll."""
+        if self.poll is not None and not self.poll.called:
+            self.poll.callback(None)
+
+    def forfeit(self) -> None:
+        """End the set, because others need the memory of its results."""
+        self._drop(self)
+
+
+class LiveQueryCalls:
+    """Serves the calls that wait. Each has begun with a read index."""
+
+    def __init__(self, node: ConsensusNode, clock: IReactorTime, admission: Admission) -> None:
+        self._node = node
+        self._clock = clock
+        self._admission = admission
+        self._sets: dict[bytes, _Set] = {}
+        self._total = 0
+        self._waits = Counter[str]()
+        self._bytes = Counter[str]()
+        self._follows_node = False
+
+    async def wait_until_true(self, handler: object, request: HttpRequest, data: bytes, seconds: float) -> bytes | None:
+        """Serve a client of 0.3.0: return the first true result of a query, or None if there is none in time."""
+        if not isinstance(handler, ApplicationCalls):
+            raise RequestRefused("invalid_calls", "only a query in the application's own encoding can be waited for")
+        with self._admission.slot(RequestKind.WATCH, request.client):
+            waiting = Deferred.fromCoroutine(handler.first_true_result(request.principal, data))
+            return await waiting.addTimeout(seconds, self._clock, _not_yet)
+
+    async def watch(
+        self, handler: object, request: HttpRequest, data: bytes, seconds: float, encode_error: _EncodeError
+    ) -> bytes:
+        """Change a set, or collect its results, or both."""
+        if not isinstance(handler, ApplicationCalls | JsonCalls):
+            raise RequestRefused("invalid_calls", "this application has no live queries")
+        need(request.principal, Right.READ, "send queries")
+        try:
+            given, collected, added, cancelled = decode_changes(data)
+        except ValueError as error:
+            raise RequestRefused("invalid_calls", f"the data is not a change of live queries: {error}") from None
+        self._node.serving.check_live_queries()
+        own = self._sets.get(given) if given else self._create(request)
+        if own is None or own.principal.name != request.principal.name:
+            return encode_results(b"", [])
+        own.expiry.reset(_KEPT_SECONDS)
+        own.is_single |= not given and collected is not None
+        is_kept = collected is None  # a poll that fails may have lost its client
+        try:
+            for number in filter(own.waits.__contains__, cancelled):
+                own.waits[number].cancel()
+            for wait in added:
+                if self._admission.budget.over:
+                    await self._admission.budget.wait(request.principal.name)
+                if own.id in self._sets and wait.number not in own.waits:
+                    self._add(own, handler, request.principal, wait, encode_error)
+            replies = await self._collect(own, seconds) if collected == own.collected else None
+            if replies is not None:  # only the last poll before a thread's timeout is short
+                is_kept = not own.is_single or (not replies and seconds >= WAIT_SECONDS)
+            is_known = own.id in self._sets and (is_kept or replies is not None)
+            return encode_results(own.id if is_known else b"", replies or [])
+        finally:
+            if not is_kept:
+                self._drop(own)
+
+    def _create(self, request: HttpRequest) -> _Set:
+        self._take(request.client, 1)
+        if not self._follows_node:
+            self._follows_node = True
+            _ = self._node.when_stopped().addCallback(self._drop_all)
+        own = _Set(request, self._drop, self._clock)
+        self._sets[own.id] = own
+        return own
+
+    def _take(self, client: str, count: int) -> None:
+        """Count waits, or with a negative number their end."""
+        if count > 0 and self._waits[client] + count > _MAX_CLIENT_WAITS:
+            raise Overloaded(f"live queries of the client {client}", _MAX_CLIENT_WAITS)
+        if count > 0 and self._total + count > _MAX_WAITS:
+            raise Overloaded("live queries", _MAX_WAITS)
+        self._total += count
+        _add_to(self._waits, client, count)
+
+    def _add(
+        self, own: _Set, handler: ApplicationCalls | JsonCalls, client: Principal, wait: Wait, encode: _EncodeError
+    ) -> None:
+        weight = 1 + (len(wait.query) >> 10)
+        try:
+            self._take(own.client, weight)
+        except Overloaded as error:
+            self._put(own, WaitReply(wait.number, *encode(error), b""))
+            return
+        waiting = own.waits[wait.number] = maybeDeferred(handler.next_result, client, wait.query, wait.known)
+        _ = waiting.addBoth(self._ended, own, wait.number, weight, encode)
+
+    def _ended(self, outcome: LiveResult | Failure, own: _Set, number: int, weight: int, encode: _EncodeError) -> None:
+        del own.waits[number]
+        self._take(own.client, -weight)
+        error: BaseException | None
+        if isinstance(outcome, Failure):
+            error = outcome.value
+        elif len(outcome.data) > MAX_REPLY_BYTES - _OVERHEAD_BYTES:
+            error = ConversionError("result", "declared", f"it has {len(outcome.data):,} bytes, which no client takes")
+        elif self._bytes[own.client] > _MAX_CLIENT_BYTES:
+            error = Overloaded(f"bytes of results that the client {own.client} has not collected", _MAX_CLIENT_BYTES)
+        else:
+            self._put(own, WaitReply(number, RESULT, outcome.data, outcome.digest))
+            return
+        if isinstance(error, NotLeader | MemberUnfit | NodeStopped):  # all its waits have to go to another member
+            self._drop(own)
+        elif not isinstance(error, CancelledError):
+            self._put(own, WaitReply(number, *encode(error), b""))
+
+    def _put(self, own: _Set, reply: WaitReply) -> None:
+        if own.id in self._sets:
+            own.ready.append(reply)
+            self._count_bytes(own, len(reply.data) + _OVERHEAD_BYTES)
+            own.wake()
+
+    def _count_bytes(self, own: _Set, change: int) -> None:
+        own.ready_bytes += change
+        _add_to(self._bytes, own.client, change)
+        self._admission.keep(own, own.ready_bytes)
+
+    async def _collect(self, own: _Set, seconds: float) -> list[WaitReply]:
+        """Take results, as soon as there are any."""
+        own.wake()  # the client has given up an earlier poll
+        if not own.ready and own.id in self._sets:
+            with self._admission.slot(RequestKind.WATCH, own.client):
+                poll = own.poll = Deferred()
+                try:
+                    await poll.addTimeout(seconds, self._clock, _not_yet)
+                finally:
+                    if own.poll is poll:
+                        own.poll = None
+        replies, size = list[WaitReply](), 0
+        while own.ready and (not replies or size + len(own.ready[0].data) < _REPLY_BYTES):
+            replies.append(own.ready.popleft())
+            size += len(replies[-1].data) + _OVERHEAD_BYTES
+        own.collected += len(replies)
+        self._count_bytes(own, -size)
+        return replies
+
+    def _drop_all(self, _cause: object) -> None:
+        for own in list(self._sets.values()):
+            self._drop(own)
+
+    def _drop(self, own: _Set) -> None:
+        if self._sets.pop(own.id, None) is not None:
+            if own.expiry.active():
+                own.expiry.cancel()
+            own.ready.clear()
+            self._count_bytes(own, -own.ready_bytes)
+            self._take(own.client, -1)
+            _ = in_turns(self._admission.budget, list(own.waits.values()), Deferred.cancel, own.principal.name)
+            own.wake()
+
+
+def _add_to(counts: Counter[str], client: str, change: int) -> None:
+    counts[client] += change
+    if not counts[client]:
+        del counts[client]
+
+
+def _not_yet(result: Any, _seconds: float) -> Any:
+    return None if isinstance(result, Failure) and result.check(CancelledError) else result

@@ -1,0 +1,248 @@
+"""The status of all members: as an event stream for the web page, with their log events, or as one response.
+
+The node polls the other members at their peer addresses, so a client that reaches one node sees the whole cluster. It
+polls only while a client is watching.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from typing import Any, Final
+
+import attrs
+from attrs import evolve
+from msgspec import to_builtins
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.interfaces import IDelayedCall
+from twisted.python.failure import Failure
+from twisted.web.iweb import IRequest
+
+from ...._access.rights import NOBODY, Right
+from ...._http import HEALTH, STATUS, Options, Outflow, reply_json, to_json
+from ....errors import IncarnationMismatch, Overloaded
+from ....network import Event
+from ....node import ConsensusNode
+from ....status import ClusterStatus, MemberReport, Status
+from .._web._access import principal_of
+from .._web._routes import route
+from ._components import Components
+from ._history import NO_EVENTS
+from ._status import application_status, without_texts
+
+_INTERVAL: Final = 1.0
+"""Seconds between polls of the members."""
+_MAX_WATCHERS: Final = 32
+_MAX_EVENTS: Final = 200
+"""Maximum number of past events that a new watcher gets."""
+_MAX_SKIPPED: Final = 30
+"""A watcher that has not read anything for this many states is disconnected."""
+_Reply = tuple[Status, tuple[Event, ...]]
+
+
+class EventsApi:
+    """Serves the state of all members. A state is encoded once for the watchers that may read, and once for others.
+
+    :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
+    :param clock: an ``IReactorTime``.
+    :param components: has this node's history and application's fields. Members do not report theirs.
+    :param slots: maximum number of concurrent watchers.
+    """
+
+    def __init__(self, node: ConsensusNode, clock: Any, components: Components, slots: int = _MAX_WATCHERS) -> None:
+        self._components = components
+        self._node = node
+        self._clock = clock
+        self._slots = max(1, min(slots, _MAX_WATCHERS))
+        self._watchers: list[_Watcher] = []
+        self._timer: IDelayedCall | None = None
+        self._forget()
+
+    def _forget(self) -> None:
+        """Discard all state, which is not needed while there are no watchers."""
+        self._members: dict[int, _MemberState] = {}
+        self._waiting: set[int] = set()
+        """The members that have not replied yet."""
+        self._events: deque[dict[str, Any]] = deque(maxlen=_MAX_EVENTS)
+        self._count = 0
+        """The total number of events so far."""
+
+    # The CORS preflight request, which carries no token.
+    @route("OPTIONS", "/v1/events", evolve(HEALTH, for_members_pages=True))
+    def preflight(self, request: IRequest) -> bytes:
+        """Serve ``OPTIONS /v1/events``: another member's page may send the token here."""
+        request.setResponseCode(204)
+        self._allow_origin(request)
+        request.setHeader(b"access-control-allow-headers", b"authorization, x-zlayer-cluster")
+        request.setHeader(b"access-control-max-age", b"600")
+        return b""
+
+    @staticmethod
+    def _allow_origin(request: Any) -> None:
+        """Allow another member's page to read the response. ``BrowserRules`` has refused all other origins."""
+        origin = request.getHeader(b"origin")
+        if origin is not None:
+            request.setHeader(b"access-control-allow-origin", origin)
+            # For the certificate of a client.
+            request.setHeader(b"access-control-allow-credentials", b"true")
+        request.setHeader(b"vary", b"origin")
+
+    @route("GET", "/v1/events", evolve(STATUS, for_members_pages=True))
+    async def watch(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/events``, until the client disconnects."""
+        Options(request.uri, ())
+        if len(self._watchers) >= self._slots:
+            raise Overloaded("watchers", self._slots)
+        self._allow_origin(request)
+        request.setHeader(b"content-type", b"text/event-stream")
+        request.setHeader(b"cache-control", b"no-store")
+        request.setHeader(b"x-accel-buffering", b"no")  # nginx would buffer the stream
+        if request.method == b"HEAD":
+            return b""
+        watcher = _Watcher(request, self._clock)
+        self._watchers.append(watcher)
+        try:
+            watcher.send(_message("history", list(self._components.history)))
+            if self._timer is None:
+                self._poll()
+            await watcher.gone
+        finally:
+            watcher.close()
+            self._watchers.remove(watcher)
+            if not self._watchers and self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+                self._forget()
+        return b""
+
+    @route("GET", "/v1/cluster", STATUS)
+    async def cluster_state(self, request: IRequest) -> bytes:
+        """Serve ``GET /v1/cluster``: one state, without events."""
+        Options(request.uri, ())
+        members = {each: _MemberState(since_ms=NO_EVENTS) for each in self._member_ids()}
+        asked = [
+            self._node.serving.ask_status(node_id, known.since_ms).addBoth(known.note, self._clock)
+            for node_id, known in members.items()
+        ]
+        await gatherResults(asked)
+        return reply_json(request, self._state(members, principal_of(request).may(Right.READ)))
+
+    def _member_ids(self) -> list[int]:
+        """Return the ids of all members, and of this node, in order."""
+        return sorted({self._node.node_id, *self._node.voter_ids, *self._node.learner_ids})
+
+    def _poll(self) -> None:
+        """Poll all members. The state is sent when all have replied, or else just before the next poll."""
+        self._timer = self._clock.callLater(_INTERVAL, self._poll)
+        if self._waiting:
+            self._broadcast()
+        self._members = {each: self._members.get(each) or _MemberState() for each in self._member_ids()}
+        asked = self._members.keys() - self._waiting
+        self._waiting = set(self._members)  # without those that were removed meanwhile
+        for node_id in asked:
+            known = self._members[node_id]
+            waiting = self._node.serving.ask_status(node_id, known.since_ms)
+            _ = waiting.addBoth(self._replied, node_id, known)
+
+    def _replied(self, reply: _Reply | Failure, node_id: int, known: _MemberState) -> None:
+        if self._members.get(node_id) is not known:
+            return  # it was removed, or nobody watches any more
+        known.note(reply, self._clock)
+        if not isinstance(reply, Failure):
+            for event in reply[1]:
+                known.since_ms = event.at_ms
+                self._count += 1
+                self._events.append({"node": node_id, **event._asdict()})
+        self._waiting.discard(node_id)
+        if not self._waiting:
+            self._broadcast()
+
+    def _broadcast(self) -> None:
+        kinds = {watcher.may_read for watcher in self._watchers}
+        states = {may_read: _message("state", self._state(self._members, may_read)) for may_read in kinds}
+        for watcher in list(self._watchers):
+            missed = min(self._count - watcher.events, len(self._events))
+            if watcher.paused:
+                watcher.skip()
+                continue
+            watcher.send(states[watcher.may_read])
+            if missed:
+                watcher.send(_message("events", list(self._events)[-missed:]))
+                watcher.events = self._count
+
+    def _state(self, members: Mapping[int, _MemberState], may_read: bool) -> Any:
+        """Return a :class:`ClusterStatus` as plain values."""
+        node, now = self._node, self._clock.seconds()
+        state = ClusterStatus(
+            cluster=node.cluster_name,
+            cluster_id=node.cluster_id.hex(),
+            node=node.node_id,
+            seconds=round(now, 3),
+            quorums=tuple(
+                tuple(sorted(ids)) for ids in (node.serving.membership.outgoing, node.serving.membership.voters) if ids
+            ),
+            members=tuple(self._member(node_id, known, now, may_read) for node_id, known in members.items()),
+            application_status=application_status(self._components, node.metrics(), NOBODY),
+        )
+        return to_builtins(state)
+
+    def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
+        member = self._node.serving.membership.members.get(node_id)
+        return MemberReport(
+            node_id=node_id,
+            name=member.name if member else f"node-{node_id}",
+            votes=node_id in self._node.voter_ids,
+            peer_address=member.peer_address if member else "",
+            client_address=member.client_address if member else "",
+            status=known.status if may_read or known.status is None else without_texts(known.status),
+            age=None if known.status is None else round(now - known.at, 3),
+            silence=known.silence or None,
+            data_lost=known.data_lost,
+        )
+
+
+@attrs.define(eq=False)
+class _MemberState:
+    """A member's last status, and why it has not replied since."""
+
+    at: float = 0.0
+    status: Status | None = None
+    silence: str = ""
+    data_lost: bool = False
+    since_ms: int = 0
+
+    def note(self, reply: _Reply | Failure, clock: Any) -> None:
+        """Record the member's reply, or the failure to get one."""
+        self.data_lost = isinstance(reply, Failure) and reply.check(IncarnationMismatch) is not None
+        if isinstance(reply, Failure):
+            self.silence = reply.getErrorMessage()
+        else:
+            self.at, self.status, self.silence = clock.seconds(), reply[0], ""
+
+
+class _Watcher(Outflow):
+    """A client of the event stream. Nothing is written while it is not reading, so nothing piles up."""
+
+    def __init__(self, request: Any, clock: Any) -> None:
+        super().__init__(request, clock)
+        self.may_read = principal_of(request).may(Right.READ)
+        self.gone: Deferred[None] = Deferred()
+        """Cancelled when the client disconnects."""
+        self.events = 0
+        """The total number of events when it was last sent any."""
+        self._skipped = 0
+
+    def send(self, data: bytes) -> None:
+        """Write to the client."""
+        self._skipped = 0
+        self._request.write(data)
+
+    def skip(self) -> None:
+        """Skip a state because the client has not read the last one. Disconnect it if this persists."""
+        self._skipped += 1
+        if self._skipped == _MAX_SKIPPED:
+            self._request.channel.transport.abortConnection()
+
+
+def _message(event: str, data: Any) -> bytes:
+    return b"event: %b\ndata: %b\n" % (event.encode(), to_json(data))

@@ -1,0 +1,496 @@
+"""The metrics of a node for Prometheus.
+
+Values are read at scrape time; the node's components only maintain cheap plain counters. Where etcd has a metric with
+the same meaning, ours has the same name, so that existing dashboards work. ``docs/reference/metrics.rst`` repeats the
+descriptions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import accumulate
+from math import inf
+from typing import Any, Final
+
+from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector
+from prometheus_client.exposition import generate_latest
+from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.interfaces import IReactorThreads
+from twisted.web.iweb import IRequest
+
+from ...._http import STATUS, LimitedSite, Options, reply
+from ...._util.histogram import BOUNDS, Histogram
+from ....network import Traffic
+from ....node import ConsensusNode
+from ....raft import Role
+from ....status import ReleaseStatus, Status
+from ..._backups import ScheduledBackups
+from ..._process._gc import CollectorStats
+from ..._threads import in_thread
+from .._web._routes import route
+from ._components import Components
+
+_ABSENT: Final = 10.0
+"""Seconds of silence after which a voter counts as lost."""
+_TEXT: Final = b"text/plain; version=0.0.4; charset=utf-8"
+_FRESH_SECONDS: Final = 1.0
+"""How long a response is cached, because any client may request it."""
+_BOUNDS: Final = (*(f"{bound:.5f}".rstrip("0") for bound in BOUNDS), "+Inf")
+
+
+class _Families(Collector):
+    """Metrics that have already been collected."""
+
+    def __init__(self, families: Iterable[Metric]) -> None:
+        self._families = list(families)
+
+    def collect(self) -> Iterable[Metric]:
+        """Return them."""
+        return self._families
+
+
+class MetricsApi:
+    """Serves ``GET /metrics``.
+
+    Formatting a thousand numbers takes 20 ms, so it runs in another thread. The text is cached for a second.
+
+    :param collector: reads the node, in the reactor's thread.
+    :param clock: provides monotonic ``seconds()``, and threads if it is a reactor.
+    """
+
+    def __init__(self, collector: NodeCollector, clock: Any) -> None:
+        self._collector = collector
+        self._process = CollectorRegistry()
+        for each in (ProcessCollector, PlatformCollector, GCCollector):
+            each(registry=self._process)
+        self._clock = clock
+        self._text: Deferred[bytes] | None = None
+        self._fresh_until = 0.0
+
+    @route("GET", "/metrics", STATUS)
+    def serve(self, request: IRequest) -> Deferred[bytes]:
+        """Return all metrics in the text format of Prometheus."""
+        Options(request.uri, ())
+        now = self._clock.seconds()
+        if self._text is None or now >= self._fresh_until:
+            self._fresh_until = now + _FRESH_SECONDS
+            families = _Families(self._collector.collect())
+            if IReactorThreads.providedBy(self._clock):
+                self._text = in_thread(self._clock, self._write, families)
+            else:
+                self._text = maybeDeferred(self._write, families)
+        response: Deferred[bytes] = Deferred()
+
+        def written(text: Any) -> Any:
+            response.callback(text)
+            return text
+
+        _ = self._text.addBoth(written)
+        return response.addCallback(lambda text: reply(request, 200, text, _TEXT))
+
+    def _write(self, families: _Families) -> bytes:
+        return generate_latest(families) + generate_latest(self._process)
+
+
+class NodeCollector:
+    """Reads the metrics of a node and of the other components in its process.
+
+    :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
+    """
+
+    def __init__(self, node: ConsensusNode, components: Components) -> None:
+        self._node = node
+        self._components = components
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield all metrics."""
+        now, reports = self._node.metrics(), self._components.reports
+        own = list(self._own(now))
+        yield from own
+        if reports is not None:
+            yield from reports.metrics(now, {each.name for each in own})
+
+    def _own(self, now: Status) -> Iterator[Metric]:
+        yield from _member(now)
+        yield _problems(now)
+        yield from _log(now)
+        yield from _peers(now)
+        if self._components.traffic is not None:
+            yield from _traffic(self._components.traffic, self._node.serving.membership.members.keys() - {now.node_id})
+        yield from _disk(now)
+        yield from _sync_times(self._components.syncs)
+        yield from _loop(now, self._components.collector_stats)
+        yield from _agreement(now)
+        yield from _application(now)
+        if now.release is not None:
+            yield from _release(now.release)
+        if self._components.site is not None:
+            yield from _requests(self._components.site)
+        if self._components.errors is not None:
+            yield _counters(
+                "zconsensus_errors_total",
+                "Requests that got an error response, by error code.",
+                ("code",),
+                {(code,): count for code, count in self._components.errors.counts.items()},
+            )
+        if self._components.certificates:
+            yield _gauges(
+                "zconsensus_certificate_expiry_timestamp_seconds",
+                "When the certificate of a listener, or its CA, expires, in seconds since 1970.",
+                ("listener",),
+                {(name,): tls.expires.timestamp() for name, tls in self._components.certificates.items()},
+            )
+        if self._components.backups is not None:
+            yield from _scheduled(self._components.backups)
+
+
+def _gauge(name: str, text: str, value: float) -> Metric:
+    return GaugeMetricFamily(name, text, value=value)
+
+
+def _counter(name: str, text: str, value: float) -> Metric:
+    return CounterMetricFamily(name, text, value=value)
+
+
+def _gauges(name: str, text: str, labels: tuple[str, ...], values: Mapping[tuple[str, ...], float]) -> Metric:
+    family = GaugeMetricFamily(name, text, labels=labels)
+    for each, value in values.items():
+        family.add_metric(each, value)
+    return family
+
+
+def _counters(name: str, text: str, labels: tuple[str, ...], values: Mapping[tuple[str, ...], float]) -> Metric:
+    family = CounterMetricFamily(name, text, labels=labels)
+    for each, value in values.items():
+        family.add_metric(each, value)
+    return family
+
+
+def _histogram(name: str, text: str, labels: tuple[str, ...], times: Mapping[tuple[str, ...], Histogram]) -> Metric:
+    family = HistogramMetricFamily(name, text, labels=labels)
+    for each, histogram in times.items():
+        buckets = list(zip(_BOUNDS, accumulate(histogram.counts), strict=True))
+        family.add_metric(each, buckets, histogram.total)
+    return family
+
+
+def _member(m: Status) -> Iterator[Metric]:
+    """Yield the node's identity and its role in the cluster."""
+    info = (str(m.node_id), m.name, m.cluster_id, m.version)
+    yield _gauges(
+        "zconsensus_info",
+        "1, with the node's id and name, its cluster and its version.",
+        ("node", "name", "cluster", "version"),
+        {info: 1},
+    )
+    yield _gauge("etcd_server_has_leader", "1 if the node knows a leader.", m.leader_id is not None)
+    yield _gauge("etcd_server_is_leader", "1 if the node leads.", m.role == Role.LEADER.value)
+    yield _gauge("etcd_server_is_learner", "1 if the node has no vote.", m.role == Role.LEARNER.value)
+    yield _gauges(
+        "zconsensus_role",
+        "1 for the node's present role: learner, follower, pre-candidate, candidate or leader.",
+        ("role",),
+        {(role.value,): m.role == role.value for role in Role},
+    )
+    yield _gauge(
+        "zconsensus_ready",
+        "1 if the node has caught up, and a majority has confirmed its leader in the last seconds. If no node is "
+        "ready, the cluster takes no writes.",
+        m.ready,
+    )
+    yield _gauge("zconsensus_term", "The node's term.", m.term)
+    yield _counter(
+        "etcd_server_leader_changes_seen_total", "How often the node has learnt of a new leader.", m.leader_changes
+    )
+    yield _counter("zconsensus_elections_total", "Terms in which the node was a candidate.", m.elections)
+    voters = len(m.voter_ids)
+    yield _gauges(
+        "zconsensus_members",
+        "The number of members in the configuration that the node knows.",
+        ("role",),
+        {("voter",): voters, ("learner",): len(m.members) - voters},
+    )
+    yield _gauges(
+        "zconsensus_feature_level",
+        "The toolkit level and application version of the cluster, and those that the node supports.",
+        ("of", "kind"),
+        {
+            ("cluster", "toolkit"): m.cluster_toolkit_level,
+            ("cluster", "application"): m.cluster_version,
+            ("node", "toolkit"): m.toolkit_level,
+            ("node", "application"): m.application_version,
+        },
+    )
+
+
+def _problems(m: Status) -> Metric:
+    return _gauges(
+        "zconsensus_problem",
+        "1 for each problem that the node has now. The subject is the task, member or listener concerned, if any.",
+        ("kind", "severity", "subject"),
+        {(each.kind, each.severity, each.subject): 1 for each in m.problems},
+    )
+
+
+def _log(m: Status) -> Iterator[Metric]:
+    """Yield log positions and pending work. Like etcd, we give two indexes the suffix ``_total``."""
+    yield _gauge("etcd_server_proposals_committed_total", "The commit index that the node knows.", m.commit_index)
+    yield _gauge("etcd_server_proposals_applied_total", "The index of the last applied entry.", m.last_applied)
+    yield _gauge("zconsensus_last_index", "The index of the last entry in the log.", m.last.index)
+    yield _gauge("zconsensus_durable_index", "The index of the last entry that is durable on the node.", m.durable)
+    yield _gauge(
+        "zconsensus_snapshot_index",
+        "The index of the last entry in the newest snapshot.",
+        0 if m.snapshot is None else m.snapshot.index,
+    )
+    yield _gauge("zconsensus_purged_index", "The log has no entries up to this index: a snapshot has them.", m.purged)
+    yield _gauge(
+        "etcd_server_snapshot_apply_in_progress_total", "1 while a leader's snapshot replaces the state.", m.replacing
+    )
+    yield _gauge(
+        "etcd_server_proposals_pending",
+        "Proposals that were made at the node and have no result yet.",
+        m.pending_proposals,
+    )
+    yield _counter(
+        "etcd_server_proposals_failed_total",
+        "Proposals that were made at the node, and failed or timed out. What the application refuses does not count.",
+        m.failed_proposals,
+    )
+    yield _gauge("zconsensus_reads_pending", "Linearizable reads that wait for their result.", m.pending_reads)
+    yield _gauge("zconsensus_sessions", "Client sessions in the replicated state.", m.sessions)
+
+
+def _peers(m: Status) -> Iterator[Metric]:
+    """Yield what the node knows of the other members. The label has etcd's name, the value is the member's id."""
+    to = ("To",)
+    # A leader keeps calling a removed member until it learns of its removal, which a dead member never does.
+    members = {each.node_id for each in m.members}
+    calls = {(str(peer),): calls for peer, calls in m.calls.items() if peer in members}
+    yield _histogram(
+        "etcd_network_peer_round_trip_time_seconds",
+        "The time from a heartbeat to its reply. Only a leader sends heartbeats.",
+        to,
+        {peer: each.round_trips for peer, each in calls.items() if any(each.round_trips.counts)},
+    )
+    yield _counters(
+        "etcd_network_peer_sent_failures_total",
+        "Messages to a peer that got no reply, or a refusal.",
+        to,
+        {peer: each.unanswered for peer, each in calls.items()},
+    )
+    peers = {(str(peer),): each for peer, each in sorted(m.replication.items()) if peer in members}
+    yield _gauges(
+        "zconsensus_peer_lag_entries",
+        "At the leader: how many entries of its log a peer does not have on its disk yet.",
+        to,
+        {peer: each.lag for peer, each in peers.items()},
+    )
+    yield _gauges(
+        "zconsensus_peer_last_contact_seconds",
+        "At the leader: the time since a peer last replied; infinite if it never did.",
+        to,
+        {peer: inf if each.last_contact is None else each.last_contact for peer, each in peers.items()},
+    )
+    counted = {peer for peer, each in m.replication.items() if each.responded_within(_ABSENT) and not each.alarmed}
+    present = m.voter_ids & {m.node_id, *counted}
+    yield _gauges(
+        "zconsensus_spare_voters",
+        "At the leader: how many more voters the cluster can lose. One that is silent for 10 seconds counts as lost.",
+        (),
+        {(): len(present) - (len(m.voter_ids) // 2 + 1)} if m.role == Role.LEADER.value else {},
+    )
+
+
+def _traffic(traffic: Traffic, peers: Collection[int]) -> Iterator[Metric]:
+    yield _counters(
+        "etcd_network_peer_sent_bytes_total",
+        "Bytes of the messages sent to a peer, without HTTP headers and TLS.",
+        ("To",),
+        {(str(peer),): traffic.sent[peer] for peer in peers},
+    )
+    yield _counters(
+        "etcd_network_peer_received_bytes_total",
+        "Bytes of the messages received from a peer, without HTTP headers and TLS.",
+        ("From",),
+        {(str(peer),): traffic.received[peer] for peer in peers},
+    )
+
+
+def _disk(m: Status) -> Iterator[Metric]:
+    if m.free_bytes is not None:
+        yield _gauge("zconsensus_disk_free_bytes", "Free space on the disk of the data directory.", m.free_bytes)
+    yield _gauge(
+        "zconsensus_disk_needed_bytes", "With less free space than this, the disk counts as full.", m.needed_bytes
+    )
+
+
+def _sync_times(syncs: Mapping[str, Histogram]) -> Iterator[Metric]:
+    if "log" in syncs:
+        text = "How long the disk takes to make writes to the log durable."
+        yield _histogram("etcd_disk_wal_fsync_duration_seconds", text, (), {(): syncs["log"]})
+    if "snapshots" in syncs:
+        text = "How long the disk takes to make a file of a snapshot durable."
+        yield _histogram("etcd_snap_fsync_duration_seconds", text, (), {(): syncs["snapshots"]})
+
+
+def _loop(m: Status, collector_stats: CollectorStats | None) -> Iterator[Metric]:
+    if m.loop is not None:
+        yield _gauge(
+            "zconsensus_loop_longest_delay_seconds",
+            "The longest delay of the event loop in the last minute.",
+            m.loop.longest_recent,
+        )
+        yield _counter("zconsensus_loop_stalls_total", "Delays of the event loop of more than 50 ms.", m.loop.stalls)
+        yield _counter(
+            "zconsensus_loop_own_stalls_total",
+            "Those in which the event loop itself used the processor for more than 50 ms. The others have their cause "
+            "outside, such as a processor that is too busy.",
+            m.loop.own_stalls,
+        )
+    if collector_stats is not None:
+        yield _gauge(
+            "zconsensus_gc_longest_pause_seconds",
+            "The longest collection of garbage since the start.",
+            max(collector_stats.longest_full, collector_stats.longest_young),
+        )
+
+
+def _agreement(m: Status) -> Iterator[Metric]:
+    """Yield what the comparisons of the members' states have found."""
+    if m.digest is not None:
+        yield _counter(
+            "zconsensus_state_alarms_total",
+            "How often this node, as the leader, has raised the alarm that members have different states.",
+            m.digest.alarms,
+        )
+        yield _gauge(
+            "zconsensus_state_agreed_index",
+            "After this entry, the node is known to have had the same state as a majority.",
+            m.digest.agreed,
+        )
+
+
+def _application(m: Status) -> Iterator[Metric]:
+    """Yield what the application does. Every node applies all commands, and runs only the queries that it is sent."""
+    for name, text, attribute in (
+        ("calls", "Commands and timers of a method that the node has applied, and queries that it has run.", "calls"),
+        ("seconds", "The time for which a method has run at the node. Commands run at the leader.", "seconds"),
+        ("refusals", "Calls of a method that have raised a DomainError.", "refused"),
+        ("failures", "Calls of a method that have raised another exception, which is a bug.", "failed"),
+        ("evaluations", "How often a query was executed for watch and wait_until.", "evaluations"),
+        ("unchanged_evaluations", "Those evaluations whose result was the same as before.", "unchanged"),
+    ):
+        yield _counters(
+            f"zconsensus_method_{name}_total",
+            text,
+            ("method",),
+            {(method,): getattr(each, attribute) for method, each in m.methods.items()},
+        )
+    yield _gauges(
+        "zconsensus_method_live_queries",
+        "Calls of watch and wait_until that wait at the node for a result of a query.",
+        ("method",),
+        {(method,): each.live_queries for method, each in m.methods.items()},
+    )
+    yield _gauges(
+        "zconsensus_method_last_failure_timestamp_seconds",
+        "When a method has last failed, in seconds since 1970, and the type of that exception.",
+        ("method", "exception"),
+        {(method, each.exception): each.failed_at_ms / 1000 for method, each in m.methods.items() if each.failed},
+    )
+    for name, text in (
+        ("waiting", "The tasks of a method that are not running at the node. A follower counts all of them."),
+        ("running", "The tasks of a method that are running at the node."),
+        ("failing", "The tasks of a method that have failed at least once, and are not done."),
+        ("oldest_seconds", "The age of the oldest task of a method. Only the leader's is current."),
+    ):
+        yield _gauges(
+            f"zconsensus_tasks_{name}",
+            text,
+            ("method",),
+            {(method,): getattr(each, name) for method, each in m.tasks.items()},
+        )
+    yield _gauges(
+        "zconsensus_tasks_last_error",
+        "1, with the type of the last exception of a method's failing tasks.",
+        ("method", "exception"),
+        {(method, each.exception): 1 for method, each in m.tasks.items() if each.failing},
+    )
+    yield _gauge(
+        "zconsensus_queries_waiting", "Calls of watch and wait_until that wait at the node.", m.waiting_queries
+    )
+    if m.pending_timers is not None and m.state_bytes is not None:
+        yield _gauge("zconsensus_timers_pending", "The timers that the application's class has set.", m.pending_timers)
+        text = "The size of the class's database, or of its encoded fields."
+        yield _gauge("zconsensus_state_bytes", text, m.state_bytes)
+
+
+def _release(release: ReleaseStatus) -> Iterator[Metric]:
+    yield _gauges(
+        "zconsensus_release",
+        "The number of the release of the node's class, with its id; 0 if it has not led yet.",
+        ("id",),
+        {(release.id,): release.number},
+    )
+    yield _gauge("zconsensus_leading_release", "The number of the release that runs commands.", release.leading)
+    yield _gauges(
+        "zconsensus_release_failed",
+        "1 if the node's release has failed its probation, with the method that has failed, if any.",
+        ("method",),
+        {(release.failed_method,): int(bool(release.failure))},
+    )
+    text = "For how much longer the node leads on probation; 0 if it does not."
+    yield _gauge("zconsensus_probation_seconds", text, release.probation_seconds or 0)
+    text = "For how long the node has been running migrations; 0 if it is not."
+    yield _gauge("zconsensus_migration_seconds", text, release.migration_seconds)
+    state = "failed" if release.unfit else "running" if release.is_migrating else "pending"
+    yield _gauges(
+        "zconsensus_migration",
+        "1 for each migration of the node's class that has not run. Its state is pending, running, or failed if the "
+        "node is unfit.",
+        ("name", "state"),
+        {(name, state): 1 for name in release.pending},
+    )
+
+
+def _scheduled(backups: ScheduledBackups) -> Iterator[Metric]:
+    yield _gauge(
+        "zconsensus_backup_timestamp_seconds",
+        "When the newest scheduled backup was due, in seconds since 1970; 0 if there is none.",
+        backups.last.time_ms / 1000 if backups.last else 0,
+    )
+    yield _gauge("zconsensus_backup_interval_seconds", "The time between scheduled backups.", backups.interval_seconds)
+
+
+def _requests(site: LimitedSite) -> Iterator[Metric]:
+    """Yield the metrics of client requests and refusals."""
+    yield _histogram(
+        "zconsensus_request_duration_seconds",
+        "How long responses to clients took, by what the request does (get, put, delete, range, txn, "
+        "session, app, ui, administration, probe or other), and outcome: ok, refused "
+        "(4xx; a missing key is ok) or failed (5xx). Each call of the Python clients counts by itself, as propose, "
+        "query or wait; a batch counts only if it is refused as a whole.",
+        ("operation", "outcome"),
+        site.requests,
+    )
+    yield _counter(
+        "etcd_network_client_grpc_received_bytes_total",
+        "Bytes that clients have sent, with any protocol.",
+        site.received,
+    )
+    yield _counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of responses to clients.", site.sent)
+    yield _gauge("zconsensus_connections", "Open connections of clients.", site.connections)
+    yield _gauge("zconsensus_connections_limit", "The most connections that clients can have.", site.limits.connections)
+    yield _counter(
+        "zconsensus_overload_refusals_total",
+        "Requests of clients that were refused because there was no slot or no memory for them.",
+        site.admission.refused,
+    )
+    yield _gauge(
+        "zconsensus_request_memory_bytes",
+        "Memory that is taken by unfinished requests, and by responses that clients do not read.",
+        site.admission.kept,
+    )

@@ -1,0 +1,1 @@
+"""What all routes share: routing, authentication, errors and streamed responses."""

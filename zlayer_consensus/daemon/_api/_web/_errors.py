@@ -1,0 +1,169 @@
+"""Maps errors to HTTP: a status, and a JSON body with a stable code, a message and attributes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, BinaryIO, Final
+
+from twisted.internet.defer import Deferred, fail, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web.iweb import IRequest
+from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
+
+from .... import errors
+from ...._encoding.typed import plain_to_json
+from ...._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
+from ....node import ConsensusNode
+
+_log = Logger()
+
+_SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
+"""Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
+HIDDEN: Final = "only a client that may read sees the reason"
+
+
+class ErrorResponses:
+    """Turns errors into responses for one node, and counts them.
+
+    :param node: provides the leader's address.
+    """
+
+    def __init__(self, node: ConsensusNode | None) -> None:
+        self._node = node
+        self.counts: Counter[str] = Counter()
+        """The number of responses by error code. All refusals by the application count under one code, since their
+        reasons are unbounded."""
+        self.statuses: dict[str, int] = {"forbidden": 403}
+        """The HTTP statuses of the application's refusals, by reason. Others get 409."""
+        self.renderers: dict[bytes, Callable[[ApiError, Head], HttpResponse | None]] = {}
+        """For the protocols of other systems, by the first segment of the path. They return None for our own form."""
+        self.may_read: Callable[[Head], bool] = lambda _head: False
+        """Whether the client of a request may read the state, and so the text of an exception in the application."""
+        self._overload = (float("-inf"), "")
+        """The time and the description of the latest request that was refused as ``overloaded``."""
+
+    def overload(self, seconds: float) -> str:
+        """Describe the latest request that a shared limit has refused within so many seconds; empty if none."""
+        refused_at, text = self._overload
+        return text if self._node is not None and self._node.clock.seconds() - refused_at < seconds else ""
+
+    def reply(self, request: IRequest, error: BaseException | None) -> bytes:
+        """Set up the response for an error, and return its body."""
+        return _native(self.describe(error, Head.of(request))).set_up(request)
+
+    def response(self, error: BaseException | None, head: Head | None) -> HttpResponse:
+        """Return the response for an error.
+
+        :param head: the head of the request, with the segments below the node's root. It selects the form of the
+            response, and is logged if the error is a bug.
+        """
+        described = self.describe(error, head)
+        if head is not None and head.segments and (render := self.renderers.get(head.segments[0])):
+            return render(described, head) or _native(described)
+        return _native(described)
+
+    def describe(self, error: BaseException | None, head: Head | None) -> ApiError:
+        """Count an error, log it if it is a bug, and return what the client is told."""
+        if isinstance(error, HttpRefusal):
+            headers = {b"retry-after": b"1"} if error.status == 503 else {}
+            code = _SITE_CODES.get(error.status, "invalid_http")
+            error = ApiError(error.status, code, str(error), headers, **error.details)
+        elif not isinstance(error, ApiError | errors.ConsensusError):
+            target = b"a request" if head is None else head.method + b" " + head.raw_path
+            _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
+            error = errors.InternalError()
+        elif isinstance(error, errors.DomainError):
+            error = errors.for_python(error)
+        elif isinstance(error, errors.SnapshotFailed) and not (head and self.may_read(head)):
+            error = errors.SnapshotFailed(error.index, HIDDEN)
+        elif isinstance(error, errors.MemberUnfit) and not (head and self.may_read(head)):
+            error = errors.MemberUnfit(error.node_id, HIDDEN)
+        self.counts[error.code] += 1
+        if error.code == "overloaded" and self._node is not None:
+            reason = error.message if isinstance(error, ApiError) else str(error)
+            self._overload = self._node.clock.seconds(), reason if head is None else f"{reason} (from {head.caller})"
+        return error if isinstance(error, ApiError) else _api_error(error, self._node, self.statuses)
+
+    def resource(self, error: Exception, head: Head | None = None) -> Resource:
+        """Return a resource that responds to every request with one error; see :class:`DirectResource`."""
+        return DirectResource(lambda _content: fail(error), self, head)
+
+
+class DirectResource(Resource):
+    """Serves requests with a function that gets the body as a file, and returns the response.
+
+    If the client disconnects, its Deferred is cancelled. That stops waiting, but does not undo the operation.
+
+    :param head: the head of the request, for errors. By default, this resource is taken to be the node's root.
+    """
+
+    isLeaf = True
+
+    def __init__(
+        self, serve: Callable[[BinaryIO], Deferred[Response]], responses: ErrorResponses, head: Head | None
+    ) -> None:
+        super().__init__()
+        self._serve = serve
+        self._responses = responses
+        self._head = head
+
+    def render(self, request: Any) -> int:
+        """Serve a request."""
+
+        def finish(result: Response | Failure) -> None:
+            if request.channel is None:  # the client has disconnected
+                return
+            if isinstance(result, Resource):
+                request.render(result)
+                return
+            if isinstance(result, Failure):
+                head = self._head or Head.of(request)._replace(segments=tuple(request.postpath))
+                result = self._responses.response(result.value, head)
+            request.write(result.set_up(request))
+            request.finish()
+
+        waiting = maybeDeferred(self._serve, request.content)
+        request.notifyFinish().addErrback(lambda _: waiting.cancel())
+        _ = waiting.addBoth(finish)
+        return NOT_DONE_YET
+
+
+def _api_error(error: errors.ConsensusError, node: ConsensusNode | None, statuses: Mapping[str, int]) -> ApiError:
+    if isinstance(error, errors.NotLeader):
+        return _not_leader(node, error)
+    if isinstance(error, errors.DomainError | errors.RequestRefused):
+        status = statuses.get(error.reason, error.http_status)
+        refusal = ApiError(status, error.reason, str(error))
+        refusal.kind = error.code if isinstance(error, errors.DomainError) else ""
+        return _with_attributes(refusal, error.details)
+    headers = {b"retry-after": b"1"} if error.http_status in (429, 503) else {}
+    return _with_attributes(ApiError(error.http_status, error.code, str(error), headers), error.attributes())
+
+
+def _with_attributes(error: ApiError, attributes: Mapping[str, Any]) -> ApiError:
+    """Add attributes whose names may be any, such as ``status``."""
+    error.attributes.update(attributes)
+    return error
+
+
+def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError:
+    # The address comes from the configuration, never from another node's message (A-30).
+    leader = None if node is None else node.serving.leader_member()
+    if leader is None:
+        message = "no leader is known at the moment; this request has done nothing"
+        return ApiError(503, "no_leader", message, {b"retry-after": b"1"}, leader_id=None, leader_client_address="")
+    address = leader.client_address
+    attributes = {"leader_id": leader.node_id, "leader_client_address": address}
+    headers = {b"x-leader-addr": address.encode("ascii", "backslashreplace")} if address else {}
+    message = f"this node is not the leader; node {leader.node_id} leads"
+    return ApiError(error.http_status, error.code, message, headers, **attributes)
+
+
+def _native(error: ApiError) -> HttpResponse:
+    value = {"code": error.code, "message": error.message, "attributes": error.attributes}
+    if error.kind:  # the details of an application can be any plain values
+        value |= {"kind": error.kind, "attributes": plain_to_json(error.attributes)}
+    return HttpResponse(error.status, error.header_lines, to_json(value))

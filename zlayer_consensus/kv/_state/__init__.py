@@ -1,0 +1,1 @@
+"""The replicated state of the store, and its state machine."""

@@ -1,0 +1,226 @@
+"""``Application``, the description of what a cluster replicates."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast, overload
+
+from ..._encoding.raft_types import (
+    Command,
+    Describable,
+    RaftTypes,
+    Request,
+    Response,
+    State,
+    declare_raft_types,
+    description_of,
+)
+from ..._util.addresses import name_rule
+from ..._util.functions import check_function
+from ...storage import IStateMachine, verify_machine
+
+if TYPE_CHECKING:
+    from twisted.web.resource import IResource
+
+    from .. import ConsensusNode, Leadership
+
+    _LeaderWork: TypeAlias = Callable[
+        [ConsensusNode[Request, Response, State], Leadership[Request, Response]], Awaitable[object]
+    ]
+
+__all__ = ["Application"]
+
+_Class = TypeVar("_Class", bound=Describable)
+_FROM_CLASS = ("name", "version", "types", "query", "frees_space", "command_version")
+_PARAMETERS = {
+    "query": ("state", "query"),
+    "check_command": ("state", "command", "quota_bytes"),
+    "check_client": ("name", "command"),
+    "frees_space": ("command",),
+    "setup": ("host",),
+}
+
+
+class Application(Generic[Request, Response, State]):
+    """A class or a state machine, with what its host does beside replicating it: a web resource and background work.
+
+    An application holds no state. Each node creates its own from it, so one ``Application`` serves any number of nodes.
+    Pass it to :func:`~zlayer_consensus.run` or :func:`~zlayer_consensus.node_service`, or name it as ``application``
+    in a node's configuration file. A class that needs none of the other arguments can be passed there itself.
+
+    :param state: a subclass of :class:`~zlayer_consensus.Replicated`. Or, at the lower level, a class or a function
+        without arguments that makes an :class:`~zlayer_consensus.storage.IStateMachine`; see
+        :doc:`/howto/state-machines`.
+    :param check_client: ``check_client(client, command)`` is called with a client's name and its command, at the node
+        that receives it. To keep the command from being proposed, it raises a ``DomainError``, which the client gets
+        as ``CommandRefused``. Otherwise it must return None.
+    :param check_command: ``check_command(state, command, quota_bytes)`` is called at the leader, before it appends a
+        command to the log. To refuse the command, it raises ``QuotaExceeded`` or a ``DomainError``, which the caller
+        gets as ``CommandRefused``. Otherwise it must return None. Unlike a command, it may depend on the settings of
+        its node, such as ``quota_bytes``. The state does not include commands in progress, so limits are approximate.
+    :param setup: ``setup(host)`` is called once for each node that runs as a service, before it starts. It can add
+        routes, status fields and metrics to the :class:`~zlayer_consensus.daemon.Host`; see :doc:`/howto/extending`.
+    :param resource: a function that is called with the node, and returns the web resource to serve under ``/app``. If
+        the resource raises a :class:`~zlayer_consensus.ConsensusError`, the client gets the same response as from the
+        node's own interface.
+    :param main: the program's own work: a coroutine function that is called with the node, once the node is ready for
+        the first time. Before the node stops, it is cancelled, and has five seconds to end. If it raises an
+        exception, the node stops, too. Like ``resource`` and ``while_leader``, it must not block the event loop.
+    :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
+        :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
+    :raises TypeError: if an argument has the wrong type.
+    :raises ValueError: if the version is not positive, or the name is invalid.
+
+    The other arguments are for a state machine. A class declares all of this itself.
+
+    :param name: the name that operators see: 1 to 80 letters, digits and ``. _ -``; by default ``app``. The log records
+        it, so it cannot change later.
+    :param types: the types of commands and results, from :func:`~zlayer_consensus.declare_raft_types`; by default plain
+        values.
+    :param query: ``query(state, query)`` returns the result of a :class:`~zlayer_consensus.Query`, and must not change
+        the state. It may return a Deferred, which is cancelled at the caller's timeout.
+    :param frees_space: ``frees_space(command)`` returns whether a client's command makes the state smaller. Such a
+        command of up to 16 KiB is accepted even while disks are full.
+    :param version: the version of the application, starting at 1. Increase it whenever you change the declared types or
+        what ``apply`` does.
+    :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
+        exception if this one does not. A command is refused until the cluster works at that version. Only needed for
+        what the declared types do not show. It is called for every command, so it should take microseconds.
+    """
+
+    @overload
+    def __init__(
+        self: Application[_Class, Any, _Class],
+        state: type[_Class],
+        *,
+        check_command: Callable[[Any, Command[Any, _Class], int], None] | None = None,
+        check_client: Callable[[str, Command[Any, _Class]], None] | None = None,
+        setup: Callable[[Any], None] | None = None,
+        resource: Callable[[ConsensusNode[_Class]], IResource] | None = None,
+        main: Callable[[ConsensusNode[_Class]], object] | None = None,
+        while_leader: _LeaderWork[_Class, Any, Any] | None = None,
+    ) -> None: ...
+
+    @overload
+    def __init__(
+        self,
+        state: Callable[[], object],
+        *,
+        name: str = "app",
+        types: RaftTypes[Request, Response] | None = None,
+        query: Callable[[State, Any], object] | None = None,
+        check_command: Callable[[State, Request, int], None] | None = None,
+        check_client: Callable[[str, Request], None] | None = None,
+        frees_space: Callable[[Request], bool] | None = None,
+        version: int = 1,
+        command_version: Callable[[Request], int] | None = None,
+        setup: Callable[[Any], None] | None = None,
+        resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
+        main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
+        while_leader: _LeaderWork[Request, Response, State] | None = None,
+    ) -> None: ...
+
+    def __init__(
+        self,
+        state: Any,
+        *,
+        name: str | None = None,
+        types: RaftTypes[Any, Any] | None = None,
+        query: Callable[[Any, Any], object] | None = None,
+        check_command: Callable[[Any, Any, int], None] | None = None,
+        check_client: Callable[[str, Any], None] | None = None,
+        frees_space: Callable[[Any], bool] | None = None,
+        version: int | None = None,
+        command_version: Callable[[Any], int] | None = None,
+        setup: Callable[[Any], None] | None = None,
+        resource: Callable[[Any], IResource] | None = None,
+        main: Callable[[Any], object] | None = None,
+        while_leader: Callable[[Any, Any], Awaitable[object]] | None = None,
+    ) -> None:
+        self._arguments: dict[str, Any] = {key: value for key, value in locals().items() if key != "self"}
+        self.description = described = description_of(state)
+        """What the class says about itself; None for a state machine.
+
+        :meta private:
+        """
+        if described is not None:
+            if given := [each for each in _FROM_CLASS if self._arguments[each] is not None]:
+                raise TypeError(f"{' and '.join(given)} cannot be given for a class, which declares that itself")
+            state, name, version, types = described.make_machine, described.name, None, described.types
+        name, version = "app" if name is None else name, 1 if version is None else version
+        if types is not None and not isinstance(types, RaftTypes):
+            raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
+        if rule := name_rule(name):
+            raise ValueError(f"name {rule}, not {name!r}")
+        if type(version) is not int or not 0 < version < 1 << 31:
+            raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
+        if command_version is not None and not callable(command_version):
+            raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
+        for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
+            if function is not None and not callable(function):
+                raise TypeError(f"{what} must be a function of the node, not {function!r}")
+        functions: dict[str, object] = {
+            "query": query,
+            "check_command": check_command,
+            "check_client": check_client,
+            "frees_space": frees_space,
+            "setup": setup,
+        }
+        for what, parameters in _PARAMETERS.items():
+            if functions[what] is not None:
+                check_function(what, functions[what], *parameters)
+        if described is None and query is None and types is not None and types.client_queries is not None:
+            raise TypeError("the types have client_queries, so the application needs a query function")
+        for what in ("check_client", "frees_space"):
+            if functions[what] is not None and (types is None or types.client_commands is None):
+                raise TypeError(f"{what} would never be called, because the types have no client_commands")
+        if IStateMachine.providedBy(state):
+            raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
+        if not callable(state):
+            raise TypeError(
+                f"an application needs a class, not {state!r}. For a state and a function, pass "
+                "lambda: FunctionStateMachine(state, apply)"
+            )
+        self._make: Callable[[], object] = state
+        self.types: RaftTypes[Request, Response] = types or declare_raft_types()
+        self.query = query
+        self.check_command = check_command
+        self.check_client = check_client
+        self.frees_space = frees_space
+        self.name = name
+        self.version = version
+        self.command_version = command_version
+        self.setup = setup
+        self.resource = resource
+        self.main = main
+        self.while_leader = while_leader
+
+    def replace(self, **changes: Any) -> Application[Request, Response, State]:
+        """Return an application like this one, except for some arguments: ``kv.APPLICATION.replace(main=main)``.
+
+        A function replaces the former one, which the new one may call: ``kv.APPLICATION.setup(host)``.
+
+        :raises TypeError, ValueError: as the constructor does.
+        """
+        return Application(**self._arguments | changes)
+
+    def make_machine(self) -> IStateMachine:
+        """Return a new state machine in the initial state.
+
+        :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
+        """
+        return verify_machine(self._make())
+
+
+def as_application(
+    given: Application[Request, Response, State] | type[Request],
+) -> Application[Request, Response, State]:
+    """Return an application itself, or that of a class.
+
+    :raises TypeError: if it is neither, or the class has a mistake.
+    """
+    if isinstance(given, Application):
+        return given
+    if description_of(given) is None:
+        raise TypeError(f"an application must be a subclass of Replicated, or an Application, not {given!r}")
+    return Application(cast("Any", given))

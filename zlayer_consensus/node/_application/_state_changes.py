@@ -1,0 +1,55 @@
+"""The state changes that a node reports to its subscribers."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Generic, TypeAlias
+
+from ..._encoding.raft_types import Request, Response
+from ...errors import CallFailed, DomainError
+
+
+@dataclass(frozen=True, slots=True)
+class CommandApplied(Generic[Request, Response]):
+    """A command was applied.
+
+    :param index: the index of the command's entry in the log.
+    :param command: the call, or the object that ``apply`` received. A call that this member's release of a class does
+        not know has only ``name`` and ``arguments``; these and the result are then plain values.
+    :param result: what it returned; None if there is an error.
+    :param error: the error with which it was refused, ``CallFailed`` after a bug in a class, or None.
+    """
+
+    index: int
+    command: Request
+    result: Response | None
+    error: DomainError | CallFailed | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class TimerFired:
+    """Timers were run.
+
+    :param index: the index of the timer entry in the log.
+    :param result: for a class, a list with the :class:`CommandApplied` of the timer. For a state machine, the object
+        that ``on_timer`` returned.
+    """
+
+    index: int
+    result: Any
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotRestored:
+    """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
+
+    It is also reported when another release of a class starts to lead, with its migrations; and after a state
+    machine's ``on_version`` and ``on_new_cluster``. See :ref:`new-cluster`.
+
+    :param index: the index of the last entry that the snapshot includes.
+    """
+
+    index: int
+
+
+Change: TypeAlias = CommandApplied[Request, Response] | TimerFired | SnapshotRestored

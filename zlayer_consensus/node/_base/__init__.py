@@ -1,0 +1,1 @@
+"""What every part of a node uses: its context, clock, workers and problems."""

@@ -1,0 +1,307 @@
+"""The registry of a node's problems: what counts as one, what to do about it, and its lines in the log.
+
+The status, ``zconsensus status`` and ``doctor``, the metrics and the web page all show what is registered here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final, NamedTuple
+
+import attrs
+from twisted.logger import Logger, LogLevel
+from twisted.python.failure import Failure
+
+from ...errors import ExitCode
+from ...status import Problem, Status
+from ._events import one_line
+from ._local_member import LocalMember
+from ._log_limit import LogLimit
+
+_REPEAT_ERRORS: Final = 600.0
+_REPEAT_WARNINGS: Final = 86_400.0
+"""The longest pauses between two log lines about the same problem, in seconds."""
+
+
+@attrs.frozen(eq=False)
+class ProblemKind:
+    """A condition that an operator should know about.
+
+    :param name: the ``kind`` of a :class:`~zlayer_consensus.status.Problem`.
+    :param exit_code: an :class:`~zlayer_consensus.errors.ExitCode`: ``HARMLESS`` for a warning, any other for an error.
+    :param level: the ``twisted.logger.LogLevel`` of its log lines.
+    :param consequence, remedy: as in a :class:`~zlayer_consensus.status.Problem`.
+    :param delay: seconds for which it has to last before it is logged. The status shows it at once.
+    :param ended: the rest of the log line when it is over, which may contain ``{subject}``. By default the line says
+        only that it is no longer reported, which also holds if the node has merely ceased to lead.
+    """
+
+    name: str
+    exit_code: ExitCode
+    level: Any
+    consequence: str
+    remedy: str
+    delay: float = 0.0
+    ended: str = ""
+
+
+class Found(NamedTuple):
+    """An occurrence of a problem. See :class:`~zlayer_consensus.status.Problem` for ``text`` and ``subject``.
+
+    :param remedy: replaces that of the kind, if it depends on the circumstances.
+    :param failure: the exception behind it. The first of a series is logged with its traceback, as critical.
+    """
+
+    kind: ProblemKind
+    text: str
+    subject: str = ""
+    remedy: str = ""
+    failure: Failure | None = None
+
+    def problem(self) -> Problem:
+        """Return the problem as the status shows it."""
+        kind, subject = self.kind, one_line(self.subject)
+        severity = "warning" if kind.exit_code is ExitCode.HARMLESS else "error"
+        remedy = one_line(self.remedy or kind.remedy)
+        return Problem(kind.name, severity, one_line(self.text), kind.consequence, remedy, subject, int(kind.exit_code))
+
+
+Check = Callable[[Status], Iterable[Found]]
+"""Returns the problems that exist now. It is called for every status, so it must be quick and change nothing."""
+
+# The node's place in its cluster.
+
+NO_QUORUM: Final = ProblemKind(
+    "no_quorum",
+    ExitCode.UNAVAILABLE,
+    LogLevel.error,
+    "",
+    "start the missing members, or repair the network; if none is missing, check the others' logs and their load",
+    ended="has a quorum again",
+)
+NO_COMMITS: Final = ProblemKind(
+    "no_commits", ExitCode.UNAVAILABLE, LogLevel.error, "", "check their disks, and the links to them"
+)
+NO_DATA: Final = ProblemKind("no_data", ExitCode.DATA_DIRECTORY, LogLevel.warn, "", "", ended="no longer waits")
+NOT_MEMBER: Final = ProblemKind("not_member", ExitCode.UNAVAILABLE, LogLevel.info, "", "", ended="no longer waits")
+RELEASE_DIFFERS: Final = ProblemKind(
+    "release_differs",
+    ExitCode.CONFIGURATION,
+    LogLevel.error,
+    "The cluster is bootstrapped only when all initial members run the same release of the same application.",
+    "correct node.application or the installed release at the node that is wrong, and restart it",
+)
+WRONG_ADDRESS: Final = ProblemKind(
+    "wrong_address", ExitCode.UNAVAILABLE, LogLevel.error, "Waiting does not help.", "", delay=10.0
+)
+NOT_READY: Final = ProblemKind(
+    "not_ready",
+    ExitCode.UNAVAILABLE,
+    LogLevel.warn,
+    "Do not stop another member before it is.",
+    "wait; if this lasts, see the rest of its log",
+    delay=60.0,
+)
+
+# Its disk, its application and its process.
+
+DISK_FULL: Final = ProblemKind(
+    "disk_full",
+    ExitCode.DISK_FAILED,
+    LogLevel.critical,
+    "It hands over leadership if it can, and accepts only commands that free space.",
+    "delete data and compact, or make room on the disk; the node then recovers by itself",
+    ended="has disk space again",
+)
+DISK_LOW: Final = ProblemKind(
+    "disk_low",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Below that, it accepts only commands that free space.",
+    "delete other files there, or enlarge the volume",
+    delay=60.0,
+)
+SNAPSHOT_FAILED: Final = ProblemKind(
+    "snapshot_failed",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It continues and tries again, but without snapshots its log grows until the disk is full.",
+    "correct the application on all members",
+    ended="has taken a snapshot again",
+)
+BACKGROUND_FAILED: Final = ProblemKind(
+    "background_failed",
+    ExitCode.HARMLESS,
+    LogLevel.error,
+    "",
+    "correct this; the node tries again by itself",
+    ended="succeeds at {subject} again",
+)
+STALLED: Final = ProblemKind(
+    "stalled",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Its heartbeats and responses were late, which can cost it the leadership.",
+    "look for code that blocks its event loop, and for other programs that use the processor or memory: vmstat 1",
+)
+SLOW_FUNCTION: Final = ProblemKind(
+    "slow_function",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Meanwhile it sent no heartbeats and no responses, which can cost it the leadership.",
+    "divide the work among several commands",
+)
+
+# The other members.
+
+LINK_FAILING: Final = ProblemKind(
+    "link_failing", ExitCode.HARMLESS, LogLevel.error, "", "check whether the link drops large packets (MTU)"
+)
+LINK_SLOW: Final = ProblemKind(
+    "link_slow",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Elections may fail.",
+    'set profile = "wan", or longer election timeouts',
+)
+PEER_LAGS: Final = ProblemKind(
+    "peer_lags",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Until that member has caught up, it cannot take over.",
+    "wait; if the number grows, compare its disk and network with the others'",
+    delay=60.0,
+)
+PEER_LOST_ENTRIES: Final = ProblemKind(
+    "peer_lost_entries",
+    ExitCode.BROKEN_INVARIANT,
+    LogLevel.critical,
+    "That member's disk loses writes or was restored, and it no longer counts towards a quorum.",
+    "",
+)
+STATES_DIFFER: Final = ProblemKind(
+    "states_differ",
+    ExitCode.BROKEN_INVARIANT,
+    LogLevel.critical,
+    "Results may depend on the member, and the cluster's version does not rise.",
+    'keep data and logs, and see "Members whose states differ" in the troubleshooting guide',
+    ended="has found no members whose states differ in its latest comparison",
+)
+CALLS_FAIL: Final = ProblemKind(
+    "calls_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Such a call changes nothing.",
+    "fix the application; the traceback is in the log of the node that ran the call, for a command the leader",
+)
+SLOW_METHOD: Final = ProblemKind(
+    "slow_method",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands wait meanwhile, and at method_timeout the call fails.",
+    "let it look at fewer items, or divide the work among several calls",
+)
+METHOD_HANGS: Final = ProblemKind(
+    "method_hangs",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "Until it ends, other calls of that method at this node fail at once.",
+    "the node's log says where it was; give what it waits for a timeout, or restart the node",
+    ended="runs calls of {subject} again",
+)
+UPGRADE_HELD_BACK: Final = ProblemKind(
+    "upgrade_held_back",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands of the new version are refused.",
+    "install the leader's release there, or remove hold_feature_levels; remove a member that is gone for good",
+    delay=60.0,
+)
+
+_Key = tuple[ProblemKind, str]
+
+
+class Problems:
+    """Keeps the problems of a node, and logs each when it begins, while it lasts, and when it ends.
+
+    A problem that follows from the node's state is found by a check. One that follows from an event, such as a failed
+    attempt, is reported and later resolved.
+    """
+
+    def __init__(self, me: LocalMember, clock: Any, log: Logger) -> None:
+        self._me = me
+        self._clock = clock
+        self._log = log
+        self._checks: list[Check] = []
+        self._reported: dict[_Key, tuple[Found, float]] = {}
+        """The problems that were reported, each with the time until which it is shown."""
+        self._logged: dict[_Key, tuple[Found, LogLimit]] = {}
+        """The problems that the log follows, each as it was found last."""
+
+    def add_check(self, check: Check) -> None:
+        """Include the problems that a function finds, from now on."""
+        self._checks.append(check)
+
+    def report(self, found: Found, seconds: float = float("inf")) -> None:
+        """Add a problem, or update the one with the same kind and subject.
+
+        :param seconds: how long it is shown, if nothing will resolve it.
+        """
+        self._reported[found.kind, found.subject] = found, self._clock.seconds() + seconds
+        self._log_if_due(found)
+
+    def resolve(self, kind: ProblemKind, subject: str = "") -> None:
+        """Remove a problem if it was reported, and log that it is over."""
+        if self._reported.pop((kind, subject), None):
+            self._log_end((kind, subject))
+
+    def forget(self, kind: ProblemKind, subject: str = "") -> None:
+        """Remove a reported problem that no longer concerns this node, without logging that it is over."""
+        self._reported.pop((kind, subject), None)
+        self._logged.pop((kind, subject), None)
+
+    def has(self, kind: ProblemKind) -> bool:
+        """Return whether a problem of this kind is reported."""
+        return any(each is kind for each, _subject in self._reported)
+
+    def find(self, status: Status) -> list[Found]:
+        """Return all problems that the node has now."""
+        now = self._clock.seconds()
+        for key in [key for key, (_, until) in self._reported.items() if until <= now]:
+            self.forget(*key)
+        reported = [found for found, _ in self._reported.values()]
+        return reported + [found for check in self._checks for found in check(status)]
+
+    def log(self, status: Status) -> None:
+        """Log the problems that have begun or ended, and repeat those that last. Call this every second."""
+        current = {(found.kind, found.subject): found for found in self.find(status)}
+        for key in [key for key in self._logged if key not in current]:
+            self._log_end(key)
+        for found in current.values():
+            self._log_if_due(found)
+
+    def _log_if_due(self, found: Found) -> None:
+        kind, now = found.kind, self._clock.seconds()
+        longest = _REPEAT_WARNINGS if kind.exit_code is ExitCode.HARMLESS else _REPEAT_ERRORS
+        before, limit = self._logged.get((kind, found.subject)) or (None, LogLimit(now, kind.delay, longest))
+        self._logged[kind, found.subject] = found, limit
+        failure = found.failure if before is None or before.failure is None else None
+        if not limit.should_log(now, "") and failure is None:
+            return
+        problem = found.problem()
+        self._log.emit(
+            kind.level if failure is None else LogLevel.critical,
+            "node {node} {text}. " + ("{consequence} " if problem.consequence else "") + "What to do: {remedy}",
+            node=self._me.node_id,
+            problem=kind.name,
+            text=problem.text,
+            consequence=problem.consequence,
+            remedy=problem.remedy,
+            **({} if failure is None else {"log_failure": failure}),
+        )
+
+    def _log_end(self, key: _Key) -> None:
+        found, limit = self._logged.pop(key)
+        if limit.logged:
+            text = found.kind.ended.format(subject=found.subject) or f"no longer reports that it {found.text}"
+            self._log.info("node {node} {text}", node=self._me.node_id, text=one_line(text))

@@ -1,0 +1,214 @@
+"""The worker's side of evaluation: it turns a batch of calls into entries. It uses nothing that the loop changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import Final, NamedTuple
+
+import attrs
+
+from ..._encoding.method_calls import method_in
+from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, StorageFull, UnknownCall
+from ...raft import EntryKind, NewEntry
+from ...storage import ApplyContext
+from .._execution._method_counts import SLOW_SECONDS
+from .._execution._proposal import MAX_FREEING_BYTES
+from .._execution._replies import kept_failure, kept_refusal, kept_result
+from .._execution._runner import Job, still_running_error
+from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, encode_calls, next_checksum
+from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
+
+_OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
+SLICE_SECONDS: Final = 0.025
+_SHARED_CALLS, _SHARED_BYTES = 256, 64 << 10
+"""The limits for an entry that calls share."""
+_SHARED_OUTCOME_BYTES: Final = 1024
+"""A call with a larger outcome gets an entry of its own, because a follower finds such a result by its index."""
+
+
+class Call(NamedTuple):
+    """The command of a client.
+
+    :param is_new: whether it is new to its session, so that it runs.
+    :param deadline, timeout: of its caller.
+    """
+
+    new: NewEntry
+    is_new: bool
+    deadline: float
+    timeout: float
+
+
+@attrs.define
+class Done:
+    """A call that has been dealt with.
+
+    :param outcome: as a session keeps it; empty for a repetition; or the error of a call that is in no entry.
+    :param method: empty if it has not run.
+    :param error: what it has raised.
+    :param progress: what it has spent its time on, if it was slow.
+    """
+
+    new: NewEntry
+    outcome: bytes | ConsensusError
+    changes: bytes = b""
+    method: str = ""
+    error: BaseException | None = None
+    seconds: float = 0.0
+    progress: str = ""
+
+
+class Sealed(NamedTuple):
+    """The entries of a batch, the number of calls in each, and the checksum on which the next entry builds."""
+
+    entries: list[NewEntry]
+    counts: list[int]
+    checksum: int
+
+
+@attrs.define(kw_only=True, eq=False, slots=False)
+class Batch(Job):
+    """Calls of clients, or else stored calls that are due.
+
+    The worker only adds to ``done``, and the loop takes a copy of that. So a call is either kept or revoked.
+
+    :param calls: without any, the batch is one of stored calls.
+    :param checksum: of the last entry before the batch.
+    :param context: of the first call.
+    :param full: the error for what does not free space, while disks are full.
+    :param hanging: methods that are not started.
+    :param may_share: whether all members know entries with several calls.
+    """
+
+    node_id: int
+    draft: IDraft
+    calls: Sequence[Call]
+    checksum: int
+    context: ApplyContext
+    full: OutOfSpace | None
+    hanging: Container[str]
+    may_share: bool
+    max_bytes: int
+    max_entries: int
+    seconds: Callable[[], float]
+    done: list[Done] = attrs.field(factory=list)
+    started: int = 0
+    """How many calls the worker has turned to. It compares the deadline of each only after it has counted it here."""
+    stored: tuple[int, IStoredCall] | None = None
+    """The stored call that was started last, after its position in the batch."""
+    sealed: Sealed | None = None
+    """Its entries, once the worker has ended it."""
+    is_exhausted: bool = False
+    """Whether no further stored call is due."""
+
+    def steps(self) -> Iterator[None]:
+        """Evaluate calls until the batch is complete (rule 3), and make its entries."""
+        end, room = self.seconds() + SLICE_SECONDS, self.max_bytes
+        index, time_ms, elapsed_ms, _ = self.context
+        calls: Sequence[Call | None] = self.calls
+        for call in calls or [None] * self.max_entries:
+            if self.is_revoked:
+                break
+            self.started += 1
+            started, context = self.seconds(), ApplyContext(index, time_ms, elapsed_ms)
+            done = self._stored_call(context) if call is None else self._call(call, context, started)
+            yield
+            if done is None:
+                break
+            now = self.seconds()
+            done.seconds = now - started
+            if done.seconds > SLOW_SECONDS:
+                done.progress = self.draft.progress()
+            self.done.append(done)
+            if isinstance(done.outcome, bytes):
+                room -= len(done.new.payload) + len(done.outcome) + len(done.changes) + _OVERHEAD
+                index += 1
+            if room <= 0 or now >= end or self.draft.is_batch_over:
+                break
+        self.sealed = self.seal(self.done, self.may_share and bool(self.calls) and not self.full)
+        self.draft.end_batch()
+
+    def _call(self, call: Call, context: ApplyContext, now: float) -> Done:
+        new, is_new, deadline, timeout = call
+        if now >= deadline:
+            return Done(new, DeadlineExceeded("propose", timeout))
+        if not is_new:  # it only gets what its session knows when it is applied (rule 6)
+            return Done(new, b"")
+        method = self.method = method_in(new.payload)
+        if method in self.hanging:
+            return self.done_with(new, method, Evaluation(error=still_running_error()))
+        try:
+            evaluation = self.draft.evaluate(new.payload, context, self._room_for(new.payload))
+        except UnknownCall as error:
+            return Done(new, error)
+        if isinstance(evaluation.error, StorageFull):
+            return Done(new, OutOfSpace([self.node_id]), b"", method, evaluation.error)
+        return self.done_with(new, method, evaluation)
+
+    def _stored_call(self, context: ApplyContext) -> Done | None:
+        """Return None if none is due, or if the method of the next one hangs. The loop postpones that one."""
+        if (stored := self.draft.next_due(context)) is None:
+            self.is_exhausted = True
+            return None
+        self.stored, self.method = (len(self.done), stored), method_in(stored.call)
+        if self.method in self.hanging:
+            return None
+        evaluation = self.draft.evaluate_stored(stored, context, self._room_for(stored.call))
+        return self.done_with(NewEntry(stored.call), self.method, evaluation)
+
+    def _room_for(self, call: bytes) -> int:
+        return (MAX_FREEING_BYTES if self.full else MAX_ENTRY_BYTES) - _OVERHEAD - len(call)
+
+    def done_with(self, new: NewEntry, method: str, evaluation: Evaluation) -> Done:
+        """Return what is kept of a call that has run. Refusals and failures go through the log, too (rule 5)."""
+        result, error, changes = evaluation
+        outcome = kept_result(result)
+        if isinstance(error, DomainError):
+            outcome = kept_refusal(error)
+            if len(outcome) + len(changes) > self._room_for(new.payload):
+                error = ChangesTooLarge(f"its refusal takes {len(outcome):,} bytes, which is too much for an entry")
+        if error is not None and not isinstance(error, DomainError):
+            if self.full and isinstance(error, ChangesTooLarge):
+                return Done(new, self.full)
+            outcome = kept_failure(error)
+        return Done(new, outcome, changes, method, error)
+
+    def seal(self, done: Sequence[Done], may_share: bool) -> Sealed:
+        """Return the entries for calls. Only the worker may let them share any, since that needs the draft."""
+        entries, counts, checksum = list[NewEntry](), list[int](), self.checksum
+        for group in _groups(done, may_share):
+            first = group[0][0]
+            if len(group) > 1:
+                calls = encode_calls(
+                    [(each.new.session, each.new.sequence, each.new.payload, outcome) for each, outcome in group]
+                )
+                changes = self.draft.join([each.changes for each, _ in group if each.changes])
+                entry = NewEntry(Evaluated(EvaluatedKind.CALLS, checksum, calls, b"", changes).encode())
+            else:
+                outcome, (call, _, session, sequence, frees) = group[0][1], first.new
+                kind = EvaluatedKind.CALL if self.calls else EvaluatedKind.TIMER
+                evaluated = Evaluated(kind, checksum, call, outcome, first.changes)
+                payload = (evaluated if outcome else Evaluated(EvaluatedKind.REPETITION, 0, call)).encode()
+                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, frees)
+            if first.outcome:
+                checksum = next_checksum(entry.payload)
+            entries.append(entry)
+            counts.append(len(group))
+        return Sealed(entries, counts, checksum)
+
+
+def _groups(done: Sequence[Done], may_share: bool) -> list[list[tuple[Done, bytes]]]:
+    """Return the calls of each entry, with their outcomes."""
+    groups: list[list[tuple[Done, bytes]]] = []
+    room = 0
+    for each in done:
+        if not isinstance(outcome := each.outcome, bytes):
+            continue
+        size = len(each.new.payload) + len(outcome) + len(each.changes)
+        shares = may_share and 0 < len(outcome) <= _SHARED_OUTCOME_BYTES
+        if not (shares and size <= room and len(groups[-1]) < _SHARED_CALLS):
+            groups.append([])
+            room = _SHARED_BYTES if shares else 0
+        groups[-1].append((each, outcome))
+        room -= size
+    return groups

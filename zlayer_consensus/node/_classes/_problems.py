@@ -1,0 +1,105 @@
+"""The problems that only a class can have."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from twisted.logger import LogLevel
+
+from ...errors import ExitCode
+from .._base._problems import ProblemKind
+
+TIMERS_FAIL: Final = ProblemKind(
+    "timers_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They change nothing, and are tried again, after ten minutes at most.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has timers of {subject} that fail",
+)
+SCHEDULE_FAILS: Final = ProblemKind(
+    "schedule_fails",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "The run changes nothing, and is tried again until the next one is due.",
+    "fix the application; the leader's log has the traceback",
+    ended="no longer has a run of {subject} that fails",
+)
+SCHEDULE_AHEAD: Final = ProblemKind(
+    "schedule_ahead",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It does not run again before that time.",
+    "correct the clocks of the members, and then reset the schedule with zconsensus timers",
+)
+TASKS_FAIL: Final = ProblemKind(
+    "tasks_fail",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "They are tried again within ten minutes; after InvalidTaskResult, only by zconsensus timers --run.",
+    "repair what they call, or fix the application; the leader's log has the traceback",
+    ended="no longer has tasks of {subject} that fail",
+)
+TASK_HANGS: Final = ProblemKind(
+    "task_hangs",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Each keeps one of the slots of its method.",
+    "give what it waits for a timeout; to run it again, restart this node",
+    ended="no longer has tasks of {subject} that hang",
+)
+TOO_MANY_COMMANDS: Final = ProblemKind(
+    "too_many_commands",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Their callers get Overloaded, and the others go on.",
+    "send fewer commands, or make the methods quicker; the metrics have the time of each",
+)
+UNFIT: Final = ProblemKind(
+    "unfit",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It still votes and stores entries, but is not ready.",
+    "restart it with a corrected release, or with the former one",
+    ended="runs methods again",
+)
+RELEASE_FAILED: Final = ProblemKind(
+    "release_failed",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It leads only if no other release can.",
+    "restart it with a corrected release or with the former one; to accept this one, restart it with probation = 0",
+    ended="no longer has a release that has failed",
+)
+MIGRATION_AWAITED: Final = ProblemKind(
+    "migration_awaited",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "Commands wait, because what the older code wrote now could be lost.",
+    "wait until that member is back; or go on with the rollout or the rollback; or: zconsensus member remove",
+    ended="no longer waits for a member with a migration",
+)
+SLOW_MIGRATION: Final = ProblemKind(
+    "slow_migration",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands wait meanwhile.",
+    "wait; or stop this member, which undoes the unfinished migrations, and start it with the former release",
+    ended="is no longer running migrations",
+)
+DATABASE_DAMAGED: Final = ProblemKind(
+    "database_damaged",
+    ExitCode.DATA_DAMAGED,
+    LogLevel.critical,
+    "It saves no snapshot, leads only if no sound voter can, and its results may be wrong.",
+    "restart it, which rebuilds the database; if the damage comes back, or all members have it: zconsensus sql --write "
+    "REINDEX, and then zconsensus snapshot",
+    ended="has a sound database again",
+)
+VOID_ENTRY: Final = ProblemKind(
+    "void_entry",
+    ExitCode.BROKEN_INVARIANT,
+    LogLevel.critical,
+    "All members skip it, so its command has done nothing.",
+    "this is a defect of zlayer-consensus: keep the logs, and report it",
+)

@@ -1,0 +1,215 @@
+"""The processor for a class. It connects the other parts of this package."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from math import inf
+from typing import Any
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+from ..._encoding.raft_types import RaftTypes
+from ..._encoding.refusals import parts_of
+from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError, for_python
+from ...raft import Entry, EntryKind
+from .._application._application import Application
+from .._application._declaration import Declaration
+from .._base._context import NodeContext
+from .._execution._processor import CommandProcessor, Outcome
+from .._execution._proposal import Proposal
+from .._execution._queries import QueryCall
+from .._execution._runner import time_limit_error
+from .._execution._timers import Timers
+from .._parts import Parts
+from ._applying import ChangeApplier
+from ._evaluator import Evaluator
+from ._interfaces import IEvaluatingMachine, PausingQuery
+from ._pausing_queries import PausingQueries
+from ._releases import Releases
+from ._tasks import Tasks
+
+
+def class_declaration(application: Application, machine: IEvaluatingMachine) -> Declaration:
+    """Return the declaration of a class. Any member can apply any entry, so its types are no concern of the cluster."""
+    constant = {"request": [["raw"]], "response": application.types.response_shape, "state": None, "timers": True}
+    declaration = Declaration(application, constant | {"evaluated": machine.state_kind})
+    declaration.library, declaration.digest_kind = machine.library, machine.digest_kind
+    return declaration
+
+
+class EvaluatingProcessor(CommandProcessor):
+    """See :class:`CommandProcessor`. The leader checks a call only just before it evaluates it."""
+
+    def __init__(self, node: NodeContext, types: RaftTypes, parts: Parts) -> None:
+        super().__init__(node)
+        core, driver, state, counts = parts.core, parts.driver, parts.applied, parts.counts
+        self._core, self._state, self._types, self._counts = core, state, types, counts
+        self._machine = machine = IEvaluatingMachine(state.machine)
+        self._appended, self._pauses = parts.appended, parts.pauses
+        self._cannot_apply = False
+        machine.use_label(node.config.release_label)
+        self._releases = releases = Releases(node, parts, machine, changed=lambda: self.evaluator.update())
+        self.evaluator: Evaluator = Evaluator(node, parts, machine, types, releases)
+        self.applier = ChangeApplier(node, parts, machine, types, self.evaluator.forget, self._stop_applying)
+        self.timers = Timers(
+            node,
+            core,
+            driver,
+            state,
+            next_timer=lambda: machine.next_due(self.evaluator.context()),
+            evaluate=self.evaluator.timers_due,
+            needs_time=machine.waits_for_cluster_time,
+        )
+        self.tasks = Tasks(node, core, state, machine, releases, lambda *new: parts.proposals.submit(*new))
+        self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts)
+
+    # Commands
+
+    def append(self, batch: list[Proposal]) -> None:
+        """Queue the commands for the worker. Other proposals do not wait for a slow method."""
+        others = [each for each in batch if each.entry.kind != EntryKind.COMMAND]
+        commands = [each for each in batch if each.entry.kind == EntryKind.COMMAND]
+        self._appended.append(others, [each.entry for each in others])
+        self.evaluator.add(commands)
+
+    def take_back(self) -> Sequence[Proposal]:
+        """Return the commands that wait for the worker, or are in its batch."""
+        return self.evaluator.take_back()
+
+    def own_error(self, error: DomainError) -> ConsensusError:
+        """Return the class's own refusal, or ``CallFailed``."""
+        return for_python(self._types.own_refusal(error))
+
+    def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+        """Apply the changes of a batch of commands, or one other entry."""
+        return self.applier.apply(entries, first)
+
+    def _stop_applying(self, reason: str) -> None:
+        self._cannot_apply = True
+        _ = self._pauses.pause()  # until the next start
+        self._releases.fail(reason)
+
+    # Reads
+
+    def may_read(self) -> bool:
+        """Return whether the state records this member's release and its migrations (rule 9)."""
+        return self._releases.may_read()
+
+    def read(self, function: Callable[[Any], Any]) -> Any:
+        """Call a function with an instance of the class; return a copy of its result."""
+        started, slow = self._clock.seconds(), self._node.slow_functions
+        try:
+            return self._machine.read(function)
+        finally:
+            if (seconds := self._clock.seconds() - started) > slow.limit:
+                slow.read(function, seconds, 0.0)
+
+    def answer(self, call: QueryCall) -> Deferred[Any]:
+        """Run the method in a thread."""
+        query: Any = call.query
+        answer, started = self._machine.answer(query, call.reads), self._clock.seconds()
+        if isinstance(answer, PausingQuery):  # it has a time limit of its own
+            return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call, query.name, started, inf)
+        result = call.limit(answer.start(call.convert_large))
+        return result.addBoth(self._answered, call, query.name, started, self._config.method_timeout)
+
+    def _answered(self, result: Any, call: QueryCall, method: str, started: float, limit: float) -> Any:
+        """Count a query. It counts as failed if its caller has given up after ``limit`` seconds or more."""
+        error, seconds = result.value if isinstance(result, Failure) else None, self._clock.seconds() - started
+        self._counts.called(method, isinstance(error, DomainError))
+        self._counts.ran(method, seconds)
+        if error is None:
+            return result
+        if isinstance(error, DomainError):
+            plain = DomainError(*parts_of(error))
+            raise (plain if call.encoded else self._types.own_refusal(plain)) from error
+        if isinstance(error, DeadlineExceeded | CancelledError) and seconds >= limit:
+            self._counts.raised(method, time_limit_error(limit, "its caller has given up"))
+        if isinstance(error, ConversionError) or not isinstance(error, ConsensusError | CancelledError):
+            raise self._counts.raised(method, error)
+        return result
+
+    def report_writes(self, written: set[int] | None) -> bool:
+        """Have the machine do so."""
+        self._machine.report_writes(written)
+        return True
+
+    def method_of(self, query: Any) -> str:
+        """Return the name of the method."""
+        return str(query.name)
+
+    def has_leading_code(self) -> bool:
+        """Return whether this member's release leads."""
+        return self._releases.is_leading
+
+    # Snapshots and digests
+
+    def snapshot(self, paused: Callable[[float], object]) -> Iterator[Any]:
+        """Return the machine's chunks."""
+        return self._machine.snapshot(1)
+
+    def why_no_snapshot(self) -> str:
+        """Return a reason between the parts of a migration, and after changes that could not be applied."""
+        if self._cannot_apply:
+            return "it cannot apply its log"
+        return "it has only a part of a migration" if self.applier.parts else ""
+
+    def restored(self) -> None:
+        """Drop the parts of a migration."""
+        self.applier.parts.clear()
+
+    def digest(self) -> object:
+        """Ask the machine."""
+        return self._machine.state_digest()
+
+    def explain(self, one: bytes, other: bytes) -> str:
+        """Ask the machine."""
+        return self._machine.explain(one, other)
+
+    # The status, and the node's life
+
+    def why_not_ready(self) -> str:
+        """Return why the methods of this member's release do not all work yet."""
+        return self._releases.why_not_ready()
+
+    def is_final(self) -> bool:
+        """Return whether this member leads, and its release runs the commands."""
+        return self._core.leads and self._releases.may_run_commands
+
+    def refused_as_unknown(self, method: str) -> None:
+        """Count the call against a release on probation."""
+        self._releases.probation.unknown(method)
+
+    def status(self) -> dict[str, Any]:
+        """Return the release, the tasks, and the number of timers and the size of a state that can be read."""
+        timers, size = self._machine.measure() if self._state.readable and self._lifecycle.running else (None, None)
+        release, tasks = self._releases.status(), self.tasks.metrics()
+        return {"release": release, "tasks": tasks, "pending_timers": timers, "state_bytes": size}
+
+    def start(self) -> None:
+        """Start to compare the releases."""
+        self._releases.start()
+
+    def update(self) -> None:
+        """Check the releases, and for commands, timers and tasks that wait."""
+        self._releases.update()
+        self.evaluator.update()
+        super().update()
+        self.tasks.update()
+
+    def member_restarted(self, node_id: int) -> None:
+        """Ask for its release."""
+        self._releases.restarted(node_id)
+
+    async def leave(self) -> None:
+        """Let the tasks end, or the successor would start them again. Then an older release will do as that."""
+        await self.tasks.finish()
+        if self._core.leads:
+            await self._lifecycle.sleep(0)  # the node counts as leaving only when this has first waited
+            self._releases.rank_voters()
+
+    def stop(self) -> None:
+        """Interrupt the methods that run."""
+        self.evaluator.stop()
+        self._pausing.stop()

@@ -1,1 +1,0 @@
-"""The path of a command or a read, from the caller to its result."""

@@ -1,0 +1,66 @@
+"""The application's check of a command before it gets into the log, such as a quota."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.python.failure import Failure
+
+from ..._access.admission import RefusalLog
+from ..._encoding.refusals import parts_of
+from ...errors import (
+    CommandRefused,
+    DomainError,
+    QuotaExceeded,
+)
+from ...raft import RaftCore, Role
+from .._base._context import NodeContext, Part
+from .._state._applied import AppliedState
+from ._replies import describe
+
+
+class CommandCheck(Part):
+    """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced.
+
+    :param read_now: calls a function with the applied state, as a read does; see ``Reads.read_now``.
+    """
+
+    def __init__(
+        self, node: NodeContext, core: RaftCore, applied: AppliedState, read_now: Callable[[Callable[[Any], Any]], Any]
+    ) -> None:
+        super().__init__(node)
+        self._check = node.check_command
+        self._core = core
+        self._applied = applied
+        self._read_now = read_now
+        self._refusals = RefusalLog(node.log, node.clock.seconds)
+
+    @property
+    def exists(self) -> bool:
+        """Whether the application has a check."""
+        return self._check is not None
+
+    def check(self, command: Any, session: int, sequence: int) -> None:
+        """Check a command before it is proposed. A repetition of an applied one passes, to fetch the first reply.
+
+        :raises ConsensusError: if the command is refused.
+        """
+        if self._check is None or self._core.role is not Role.LEADER:
+            return
+        check, quota = self._check, self._config.quota_bytes
+        try:
+            if (returned := self._read_now(lambda state: check(state, command, quota))) is not None:
+                raise TypeError(f"check_command must return None or raise, but returned {returned!r}")
+        except Exception as error:  # a faulty check must neither let the command pass nor stop the node
+            if self._applied.sessions.has_applied(session, sequence):
+                return
+            if isinstance(error, QuotaExceeded):
+                self._refusals.log("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
+                raise
+            if isinstance(error, DomainError):
+                raise CommandRefused(*parts_of(error)) from error
+            problem = f"check_command has failed with {describe(error)}"
+            text = "node {node} refuses a command, because check_command has failed: {details}"
+            self._refusals.log(text, node=self._me.node_id, details=describe(error), log_failure=Failure())
+            raise CommandRefused("check_failed", problem) from error

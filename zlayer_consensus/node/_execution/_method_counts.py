@@ -1,0 +1,157 @@
+"""Counts the calls of an application's methods, and reports those that fail or are slow."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from traceback import FrameSummary, StackSummary, TracebackException, extract_tb, format_list
+from typing import Final
+
+from msgspec import structs
+from twisted.logger import Logger
+
+from ..._access.admission import RefusalLog
+from ..._encoding.method_calls import call_text
+from ..._util.text import safe_text
+from ..._util.threads import application_frames
+from ...errors import CallFailed, DomainError
+from ...status import MethodStatus, Status
+from .._base._context import NodeContext
+from .._base._problems import CALLS_FAIL, SLOW_METHOD, Found
+from ._replies import call_failed, describe
+
+SLOW_SECONDS: Final = 0.5
+"""A method that takes longer is reported."""
+_SHOWN_SECONDS: Final = 600.0
+"""For so long after its last exception, a method is reported as a problem."""
+_SLOW_SHOWN_SECONDS: Final = 60.0
+_WITHOUT_EVENTS: Final = Logger(namespace="zlayer_consensus.node")
+
+
+def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) -> str:
+    """Return the traceback of an exception and its causes, without the frames of this package.
+
+    :param stack: takes the place of the frames, for an exception that was never raised.
+    """
+    try:
+        text = _formatted(error, stack)
+    except BaseException:  # Python uses the exception's attributes, and those of ``self`` to suggest a name
+        frames = stack or application_frames(extract_tb(error.__traceback__))
+        text = "".join(["Traceback (most recent call last):\n", *format_list(frames), describe(error)])
+    return safe_text(text.rstrip("\n"))
+
+
+def log_dropped_call(node_id: int, kind: str, call: bytes, error: DomainError) -> None:
+    """Log the arguments of a stored call, which are lost with it. So no line is left out, and none becomes an event."""
+    text = "node {node} drops the {kind} {call}, which was refused with {reason}"
+    reason = getattr(error, "reason", type(error).__name__)
+    if not (shown := call_text(call)).endswith("()"):  # a schedule has none, and stays
+        _WITHOUT_EVENTS.info(text, node=node_id, kind=kind, call=shown, reason=reason)
+
+
+def _formatted(error: BaseException, stack: list[FrameSummary] | None) -> str:
+    summary = TracebackException.from_exception(error, compact=True)
+    pending = [summary]
+    for each in pending:  # the list grows during the loop
+        each.stack = StackSummary.from_list(application_frames(each.stack))
+        pending += filter(None, [each.__cause__, each.__context__, *(each.exceptions or ())])
+    if stack:
+        summary.stack = StackSummary.from_list(stack)
+    return "".join(summary.format())
+
+
+class MethodCounts:
+    """The calls since the node's start. For a state machine of the lower level, only live and failed queries count.
+
+    :param replayed: the last index in the log at the start. Failures up to there are no longer news.
+    """
+
+    def __init__(self, node: NodeContext, replayed: int) -> None:
+        self._node = node
+        self._replayed = replayed
+        self._methods = defaultdict[str, MethodStatus](MethodStatus)
+        self._failed_at: dict[str, float] = {}
+        self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
+        self.on_failure: Callable[[str, str, str], object] = lambda *_: None
+        """Called with a method whose failure has been counted, and with the type and the text of its exception."""
+        node.lifecycle.problems.add_check(self._find_problems)
+
+    def called(self, method: str, is_refused: bool) -> None:
+        """Count a call, whatever its outcome."""
+        counts = self._methods[method]
+        counts.calls += 1
+        counts.refused += is_refused
+
+    def ran(self, method: str, seconds: float) -> None:
+        """Count the time for which a method has run at this node."""
+        self._methods[method].seconds += seconds
+
+    def waits(self, method: str, change: int) -> None:
+        """Count callers that start or stop to wait for a result of a live query."""
+        self._methods[method].live_queries += change
+
+    def evaluated(self, method: str, is_unchanged: bool) -> None:
+        """Count an evaluation of a live query."""
+        counts = self._methods[method]
+        counts.evaluations += 1
+        counts.unchanged += is_unchanged
+
+    def applied(self, method: str, error: DomainError | CallFailed | None, index: int) -> None:
+        """Count a call in the log."""
+        self.called(method, isinstance(error, DomainError))
+        if isinstance(error, CallFailed):
+            self.failed(method, error, is_replayed=index <= self._replayed)
+
+    def failed(self, method: str, error: CallFailed, *, is_replayed: bool = False) -> None:
+        """Count the exception of a call."""
+        counts = self._methods[method]
+        counts.failed += 1
+        counts.exception, counts.text = error.exception, error.text
+        counts.failed_at_ms = int(self._node.wall_clock() * 1000)
+        if not is_replayed:
+            self._failed_at[method] = self._node.clock.seconds()
+            self.on_failure(method, error.exception, error.text)
+
+    def raised(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> CallFailed:
+        """Count and log the exception of a query; return the error for its caller."""
+        failed = call_failed(error)
+        self.failed(method, failed)
+        self.log_exception(method, error, stack)
+        return failed
+
+    def log_exception(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> None:
+        """Log the traceback of a call that has run here, unless one of its method was logged recently."""
+        self._logs[method].log(
+            "At node {node}, a call of {method} has failed with {reason}, and has changed nothing:\n{traceback}",
+            node=self._node.me.node_id,
+            method=method,
+            reason=type(error).__name__,
+            traceback=lambda: traceback_of(error, stack),
+        )
+
+    def log_dropped_timer(self, method: str, call: bytes, error: DomainError) -> None:
+        """Log the refusal of a timer, which no caller gets."""
+        text = "At node {node}, the timer {method} was refused with {reason}, and is dropped"
+        reason = getattr(error, "reason", type(error).__name__)
+        self._logs[method].log(text, node=self._node.me.node_id, method=method, reason=reason)
+        log_dropped_call(self._node.me.node_id, "timer", call, error)
+
+    def report_if_slow(self, method: str, seconds: float, progress: str) -> None:
+        """Report a call that has held up others.
+
+        :param progress: what it has spent its time on, or empty.
+        """
+        if seconds > SLOW_SECONDS:
+            text = f"has run {method} for {seconds:.1f} s" + (progress and f"; {progress}")
+            self._node.lifecycle.problems.report(Found(SLOW_METHOD, text, method), _SLOW_SHOWN_SECONDS)
+
+    def metrics(self) -> dict[str, MethodStatus]:
+        """Return a copy of the counts, by method."""
+        return {name: structs.replace(counts) for name, counts in self._methods.items()}
+
+    def _find_problems(self, _status: Status) -> Iterator[Found]:
+        for method, at in self._failed_at.items():
+            if self._node.clock.seconds() < at + _SHOWN_SECONDS:
+                counts = self._methods[method]
+                often = "once" if counts.failed == 1 else f"{counts.failed} times"
+                yield Found(CALLS_FAIL, f"has seen {method} fail {often}, last with {counts.exception}", method)

@@ -1,0 +1,156 @@
+"""The contract between a node and the way in which its application executes commands.
+
+``_state_machine`` and ``_classes`` implement it, and ``_processors`` chooses one of them.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from twisted.internet.defer import Deferred
+
+from ..._encoding.typed import Codec
+from ...errors import ConsensusError, DomainError
+from ...raft import Entry, NewEntry
+from .._application._state_changes import Change
+from .._base._context import Part
+from ._proposal import Proposal
+from ._queries import QueryCall
+from ._timers import Timers
+
+
+class Outcome(NamedTuple):
+    """What has come of applying an entry.
+
+    :param has_changed: whether it may have changed the machine's state.
+    :param changes: for the subscribers, if there are any.
+    :param command: of a ``COMMAND`` entry, as it was proposed.
+    :param value, codec: for the caller of that command; see :func:`~._replies.for_caller`. A :class:`SharedReplies`
+        has a value for each of the calls that share the entry.
+    :param seconds: how long it took.
+    """
+
+    entry: Entry
+    has_changed: bool = False
+    changes: Sequence[Change] = ()
+    command: bytes = b""
+    value: Any = None
+    codec: Codec | None = None
+    seconds: float = 0.0
+
+
+class CommandProcessor(Part, ABC):
+    """Executes the commands, queries and timers of an application. All methods are called on the reactor's thread."""
+
+    timers: Timers | None = None
+    """Appends the entries for timers, if the application can have any."""
+
+    @abstractmethod
+    def append(self, batch: list[Proposal]) -> None:
+        """Take over proposals at the leader, and refuse them or pass them on to ``AppendedProposals``, in order."""
+
+    @abstractmethod
+    def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
+        """Apply the committed entry at a position, and any number of those after it; return their outcomes in order.
+
+        Each entry counts as applied before the next outcome is taken. A Deferred ends the slice. Until it fires,
+        nothing else is applied, and no snapshot starts.
+
+        :raises ConsensusError: if the node has to stop.
+        """
+
+    @abstractmethod
+    def read(self, function: Callable[[Any], Any]) -> Any:
+        """Return the result of a function of the present state; see ``ConsensusNode.read_state``."""
+
+    @abstractmethod
+    def answer(self, call: QueryCall) -> Deferred[Any]:
+        """Answer a query from the present state or a later one; see ``ConsensusNode.query``."""
+
+    @abstractmethod
+    def snapshot(self, paused: Callable[[float], object]) -> Iterator[Any]:
+        """Return the chunks of the present state, as ``IStateMachine.snapshot`` does.
+
+        :param paused: is called with the seconds for which nothing could be applied, if there were any.
+        """
+
+    @abstractmethod
+    def digest(self) -> object:
+        """Return the digest of the present state, as ``IStateDigest.state_digest`` does."""
+
+    # The other methods are optional.
+
+    def check(self, command: Any, entry: NewEntry) -> None:
+        """Raise a ``ConsensusError`` to refuse a command at the member at which it is proposed."""
+
+    def take_back(self) -> Sequence[Proposal]:
+        """Remove and return the proposals that were not passed on. None of them has done anything."""
+        return ()
+
+    def own_error(self, error: DomainError) -> ConsensusError:
+        """Return the refusal of a command as the node's own program gets it."""
+        return error
+
+    def may_read(self) -> bool:
+        """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
+        return True
+
+    def report_writes(self, written: set[int] | None) -> bool:
+        """Add the parts of the state that each write changes to a set, as soon as it is visible. None ends that.
+
+        :return: whether this is done, and :meth:`answer` records what is read. If not, any write wakes a live query.
+        """
+        return False
+
+    def method_of(self, query: Any) -> str:
+        """Return the name under which a query is counted."""
+        return type(query).__qualname__
+
+    def has_leading_code(self) -> bool:
+        """Return whether the commands are run by the code that this member has."""
+        return True
+
+    def why_no_snapshot(self) -> str:
+        """Return why the state does not correspond to the applied index, or an empty string."""
+        return ""
+
+    def explain(self, one: bytes, other: bytes) -> str:
+        """Name the parts of the state in which two digests differ; an empty string if that is not known."""
+        return ""
+
+    def why_not_ready(self) -> str:
+        """Return why the application does not work at this node yet, or an empty string. Anybody may read it."""
+        return ""
+
+    def is_final(self) -> bool:
+        """Return whether a call that this member's code does not know is unknown to the whole cluster."""
+        return True
+
+    def refused_as_unknown(self, method: str) -> None:
+        """Note that a client's call was not even proposed, because this member cannot decode it."""
+
+    def status(self) -> dict[str, Any]:
+        """Return the fields of ``Status`` that only this kind of application has."""
+        return {}
+
+    def start(self) -> None:
+        """Start the regular checks."""
+
+    def update(self) -> None:
+        """Start or end the leader's work. Called after entries were applied, and after a change of the role."""
+        if self.timers is not None:
+            self.timers.update()
+
+    def restored(self) -> None:
+        """Note that a leader's snapshot has replaced the state."""
+
+    def member_restarted(self, node_id: int) -> None:
+        """Note that another member has started again, perhaps with other code."""
+
+    async def leave(self) -> None:
+        """Prepare a clean stop, within a few seconds. Leadership is handed over afterwards."""
+
+    def stop(self) -> None:
+        """End all work, and fail the queries. ``Proposals`` then takes the commands back."""

@@ -1,0 +1,56 @@
+"""Queries: reads that are values, and that the application answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.internet.interfaces import IReactorTime
+
+from ..._encoding.raft_types import Query, RaftTypes
+from ..._read_sets import ReadSet
+from ...errors import DeadlineExceeded
+
+
+class QueryCall:
+    """One call of ``ConsensusNode.query``, as the processor gets it.
+
+    :param timeout: seconds from now, for the read and for a result that comes later.
+    :param encoded: whether the caller wants the encoded result, and not a copy.
+    :param reads: for a live query; see :meth:`CommandProcessor.report_writes`.
+    :raises TypeError: if ``query`` is not a query whose result can be converted.
+    """
+
+    def __init__(
+        self,
+        types: RaftTypes,
+        query: Query[Any],
+        clock: IReactorTime,
+        timeout: float,
+        encoded: bool,
+        reads: ReadSet | None,
+    ) -> None:
+        self.query = query if encoded else types.own_query(query)
+        self.timeout = timeout
+        self.deadline = clock.seconds() + timeout
+        self.encoded = encoded
+        self.reads = reads
+        self._types, self._clock = types, clock
+        self._codec = types.result_codec(self.query)
+
+    def convert(self, result: object) -> object:
+        """Return a result as the caller gets it."""
+        return self._codec.encode(result) if self.encoded else self._codec.copy(result)
+
+    def convert_large(self, result: object) -> object:
+        """Like :meth:`convert`, in a thread, where the limits are higher."""
+        data = self._types.encode_large_result(self.query, result)
+        return data if self.encoded else self._types.result_codec(self.query, large=True).decode(data)
+
+    def limit(self, result: Deferred[Any]) -> Deferred[Any]:
+        """Cancel a result at the deadline, and let it fail with ``DeadlineExceeded``."""
+
+        def late(_result: object, _seconds: float) -> None:
+            raise DeadlineExceeded("query", self.timeout)
+
+        return result.addTimeout(max(0.0, self.deadline - self._clock.seconds()), self._clock, late)

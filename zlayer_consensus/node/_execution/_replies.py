@@ -1,0 +1,131 @@
+"""Results and refusals of commands, in the same form for every caller, at every node, and for every retry.
+
+A caller always gets the result as if it had been encoded and decoded, even at the leader. So the result is never shared
+with the state machine, and a program that works at the leader also works at every other node.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from ..._encoding.refusals import REFUSAL, parts_of
+from ..._encoding.typed import Codec
+from ...errors import (
+    CallFailed,
+    ConsensusError,
+    ConversionError,
+    DomainError,
+    ResultUnavailable,
+)
+
+NO_ROOM = "there is no room for it in the leader's reply"
+_OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
+_MAX_ERROR_TEXT = 240
+"""The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
+_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
+
+
+class KeptReply(bytes):
+    """The encoded outcome of a session's command. :func:`for_caller` decodes it."""
+
+
+class SharedReplies(list[bytes]):
+    """The encoded outcomes of the calls that share an entry, in their order."""
+
+
+def for_caller(index: int, value: Any, codec: Codec | None, wanted: Codec | None) -> Any:
+    """Return the outcome of a command as its caller gets it.
+
+    :param codec: that of ``value``; None if it is an error, a :class:`KeptReply` or a session's id.
+    :param wanted: that of the caller's result; None if the caller wants it encoded.
+    :raises DomainError: if the command was refused, whichever subclass ``apply`` raised.
+    :raises ResultUnavailable: if the result cannot be converted.
+    :raises ConsensusError: any other error that ``value`` is.
+    """
+    if codec is not None:
+        try:
+            return codec.encode(value) if wanted is None else codec.copy(value)
+        except Exception as error:  # converting an odd result may raise anything
+            raise _unavailable(index, error) from error
+    if isinstance(value, KeptReply):
+        return _read(index, value, wanted)
+    if isinstance(value, DomainError):
+        raise DomainError(*parts_of(value))
+    if isinstance(value, ConsensusError):
+        raise value
+    return value
+
+
+def kept_reply(index: int, value: Any, codec: Codec | None) -> KeptReply:
+    """Encode a result or a domain error for the session table. If that fails, the failure is encoded instead."""
+    try:
+        if codec is None:
+            return KeptReply(_DOMAIN + REFUSAL.encode(parts_of(value)))
+        return KeptReply(_OK + codec.encode(value))
+    except Exception as error:  # converting an odd result may raise anything
+        return KeptReply(_UNAVAILABLE + REFUSAL.encode([index, _unavailable(index, error).problem]))
+
+
+def kept_result(result: bytes) -> bytes:
+    """Return the outcome of an evaluated command that has returned an encoded result."""
+    return _OK + result
+
+
+def kept_refusal(error: DomainError) -> bytes:
+    """Return the outcome of an evaluated command that was refused."""
+    return _DOMAIN + REFUSAL.encode(parts_of(error))
+
+
+def kept_failure(error: BaseException) -> bytes:
+    """Return the outcome of an evaluated command that has failed, in the form that ``for_python`` recognizes."""
+    failed = call_failed(error)
+    return _DOMAIN + REFUSAL.encode([failed.code, str(failed), failed.attributes()])
+
+
+def open_reply(outcome: bytes) -> tuple[bytes, DomainError | None]:
+    """Return the encoded result of an evaluated command, or else its refusal. A failure has the form of a refusal."""
+    return (outcome[1:], None) if outcome.startswith(_OK) else (b"", DomainError(*REFUSAL.decode(outcome[1:])))
+
+
+def _read(index: int, reply: KeptReply, wanted: Codec | None) -> Any:
+    kind, data = reply[:1], bytes(reply[1:])
+    if kind == _DOMAIN:
+        raise DomainError(*REFUSAL.decode(data))
+    if kind == _UNAVAILABLE:
+        raise ResultUnavailable(*REFUSAL.decode(data))
+    try:
+        return data if wanted is None else wanted.decode(data)
+    except Exception as error:  # the application may have changed the type since
+        raise _unavailable(index, error) from error
+
+
+def _unavailable(index: int, error: Exception) -> ResultUnavailable:
+    return ResultUnavailable(index, describe(error))
+
+
+def call_failed(error: BaseException) -> CallFailed:
+    """Return the error for the caller of a method that has raised an exception."""
+    failed = CallFailed(type(error).__name__, _bounded(_text(error)))
+    failed.__cause__ = error
+    return failed
+
+
+def describe(error: BaseException, limit: int = _MAX_ERROR_TEXT) -> str:
+    """Return an error as text of about ``limit`` characters at most, which is the same at every node."""
+    if isinstance(error, ConversionError):
+        return _bounded(error.problem, limit)
+    return _bounded(f"{type(error).__name__}: {_text(error)}", limit)
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except BaseException:  # the application's exception may have a faulty __str__
+        return "an error that cannot be shown"
+
+
+def _bounded(text: str, limit: int = _MAX_ERROR_TEXT) -> str:
+    text = _ADDRESS.sub("", text).encode(errors="backslashreplace").decode()
+    # The end is kept, too: it has the last part of a long path to a value, and the value's type.
+    return text if len(text) <= limit else f"{text[: limit // 2]}...{text[-limit // 2 :]}"

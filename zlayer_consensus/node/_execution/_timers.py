@@ -1,0 +1,139 @@
+"""The leader's part of the application's timers: it appends the entries at which every replica runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from twisted.python.failure import Failure
+
+from ...raft import EntryKind, NewEntry, RaftCore
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._driver import Driver
+from .._state._applied import AppliedState
+
+_SPACING_SECONDS = 0.01
+"""How long the leader waits after an applied entry before it asks for the next timer. This limits the rate of timer
+entries, and the calls of ``next_timer`` in a busy cluster."""
+_RECORD_MS = 3000
+"""While a timer is pending, the log records the cluster time this often. Unrecorded time is lost in an election."""
+_EARLY_RECORD_MS = 500
+"""The interval at the start of a term, if the previous one has recorded less than ``_RECORD_MS``. Otherwise frequent
+elections or restarts would keep the cluster time from advancing at all."""
+_WALL_CLOCK_SECONDS = 1.0
+"""How often the leader reads its wall clock, which may be set, while it waits only for that."""
+_STUCK_AFTER = 500
+"""So many timer entries in a row that leave something due, without progress through a backlog, are reported. A few are
+normal: ``on_timer`` may do a large job in parts."""
+_TASK = "running timers"
+
+
+class Timers(Part):
+    """Appends a ``TIMER`` entry when the machine's next timer is due, or when the cluster time has to be recorded.
+
+    It only decides when replicas look at their timers. What is due at an entry follows from the state.
+
+    :param next_timer: see :meth:`IStateTimers.next_timer`.
+    :param evaluate: has the leader evaluate what is due. With it, ``TIMER`` entries only record the time.
+    :param needs_time: returns whether the time has to be recorded. An idle cluster writes nothing for the wall clock.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        applied: AppliedState,
+        next_timer: Callable[[], int | None],
+        evaluate: Callable[[], object] | None = None,
+        needs_time: Callable[[], bool] = lambda: True,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._applied = applied
+        self._next_timer = next_timer
+        self._evaluate = evaluate
+        self._needs_time = needs_time
+        self._tasks = node.lifecycle.background_tasks
+        self._timer = Timer(node.clock, self._check)
+        self._term = 0
+        """The term in which this node has applied all earlier entries as the leader; 0 if it does not lead."""
+        self._index = 0
+        """The index of the newest timer entry of this term."""
+        self._elapsed_ms = -1
+        """The cluster time of that entry."""
+        self._due_ms = 0
+        """What ``next_timer`` returned before that entry."""
+        self._still_due = 0
+        """How many timer entries in a row have left something due, without progress."""
+        self._seen_term, self._seen_at_ms = applied.term, core.elapsed_ms
+        """The term of the last applied entry, and the cluster time when this node first saw it, in any role."""
+        self._early_until_ms = 0
+        """The cluster time until which ``_EARLY_RECORD_MS`` applies."""
+
+    def update(self) -> None:
+        """Schedule a check, or end the checks. Call this after entries were applied, and after a change of the role."""
+        core = self._core
+        if self._applied.term != self._seen_term:
+            was_short = core.elapsed_ms - self._seen_at_ms < _RECORD_MS
+            self._early_until_ms = core.elapsed_ms + _RECORD_MS if was_short else 0
+            self._seen_term, self._seen_at_ms = self._applied.term, core.elapsed_ms
+        term = core.term if core.leads and self._applied.term == core.term else 0
+        if term != self._term:
+            self._timer.cancel()
+            self._term, self._index, self._elapsed_ms, self._still_due = term, 0, -1, 0
+            self._tasks.forget(_TASK)
+        if term and self._applied.index >= self._index:
+            self._check_in(_SPACING_SECONDS)
+
+    def _check_in(self, seconds: float) -> None:
+        """Check after ``seconds``, unless an earlier check is scheduled."""
+        self._timer.start_by(self._clock.seconds() + seconds)
+
+    def _check(self) -> None:
+        core = self._core
+        try:
+            due_ms = self._next_timer()
+            # A later deadline of a backlog is progress. One that on_timer has set to its own time is not.
+            is_progress = due_ms is not None and self._due_ms < due_ms < self._elapsed_ms
+            still_due = due_ms is not None and due_ms <= self._elapsed_ms and not is_progress
+        except BaseException:  # nothing is in the log yet, so the node can go on; the next change may end the failure
+            self._tasks.failed(_TASK, Failure())
+            return
+        if not still_due:
+            self._still_due = 0
+        if self._still_due < _STUCK_AFTER:
+            self._tasks.succeeded(_TASK)
+        if due_ms is None:
+            self._early_until_ms = 0  # no timer has been delayed
+            return
+        if not core.takes_proposals or core.full_members:
+            self._check_in(self._config.heartbeat_interval)
+            return
+        record_ms = _EARLY_RECORD_MS if core.elapsed_ms < self._early_until_ms else _RECORD_MS
+        now_ms = core.advance_time(self._clock.seconds())
+        if self._evaluate is not None and due_ms <= now_ms:
+            self._evaluate()
+            self._check_in(self._config.heartbeat_interval)  # in case that appends nothing
+            return
+        if not self._needs_time():
+            self._check_in(min(max((due_ms - now_ms) / 1000, _SPACING_SECONDS), _WALL_CLOCK_SECONDS))
+            return
+        wait_ms = min(core.elapsed_ms + record_ms, due_ms) - now_ms
+        if wait_ms > 0:
+            self._check_in(max(float(wait_ms) / 1000, _SPACING_SECONDS))
+            return
+        self._still_due += still_due
+        if self._still_due == _STUCK_AFTER:
+            self._report_stuck(due_ms)
+        self._index = core.last.index + 1
+        self._driver.propose([NewEntry(b"", EntryKind.TIMER)])
+        self._elapsed_ms, self._due_ms = core.elapsed_ms, due_ms
+
+    def _report_stuck(self, due_ms: int) -> None:
+        problem = (
+            f"next_timer is still due ({due_ms} ms) after {_STUCK_AFTER} calls of on_timer in a row; "
+            "on_timer must remove or postpone what is due"
+        )
+        self._tasks.report(_TASK, problem)

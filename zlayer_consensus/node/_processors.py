@@ -1,0 +1,50 @@
+"""Chooses how commands are executed. No other module of the node knows the kind of its application."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable
+from functools import partial
+
+from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
+
+from ..raft import RecoveredState
+from ..storage import ILogStore, IStateMachine, ThreadExecutor
+from ._application._application import Application
+from ._application._declaration import Declaration
+from ._base._context import NodeContext
+from ._classes._interfaces import IEvaluatingMachine
+from ._classes._processor import EvaluatingProcessor, class_declaration
+from ._execution._processor import CommandProcessor
+from ._parts import Parts
+from ._state_machine._processor import StateMachineProcessor
+from ._state_machine._replay_check import newest_recorded_digest
+from ._state_machine._versions import VersionedDeclaration
+
+
+def declaration_of(application: Application, machine: IStateMachine) -> Declaration:
+    """Return what an application declares to its cluster; see :class:`Declaration` for the errors."""
+    if IEvaluatingMachine.providedBy(machine):
+        return class_declaration(application, IEvaluatingMachine(machine))
+    return VersionedDeclaration(application, machine)
+
+
+def give_threads(machine: IStateMachine, clock: IReactorTime) -> None:
+    """Let a machine that has work for threads use some, if the clock is a reactor."""
+    if IEvaluatingMachine.providedBy(machine) and IReactorFromThreads.providedBy(clock):
+        IEvaluatingMachine(machine).use_threads(partial(ThreadExecutor, clock))
+
+
+async def choose_processor(
+    node: NodeContext, application: Application, machine: IStateMachine, log_store: ILogStore, start: RecoveredState
+) -> tuple[Callable[[Parts], CommandProcessor], RecoveredState]:
+    """Return the function that makes the processor, and the state from which the core starts."""
+    if IEvaluatingMachine.providedBy(machine):
+        return partial(EvaluatingProcessor, node, application.types), start
+    expected = None
+    if node.config.digest_interval and (kind := node.declaration.digest_kind):
+        expected = await newest_recorded_digest(log_store, kind, start.last_applied, start.last.index)
+    if expected is not None and expected.entry > start.hard_state.commit:
+        # The record proves that the entry is committed, so the check does not have to wait for a leader.
+        start = dataclasses.replace(start, hard_state=start.hard_state._replace(commit=expected.entry))
+    return partial(StateMachineProcessor, node, application, expected), start

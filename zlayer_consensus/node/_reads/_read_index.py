@@ -1,0 +1,244 @@
+"""Linearizable reads. All reads of one reactor turn share one read index (dissertation §6.4)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from twisted.internet.defer import Deferred, execute, succeed
+from twisted.python.failure import Failure
+
+from ...errors import ConsensusError, DeadlineExceeded, MemberUnfit, NodeStopped, NotLeader, Overloaded
+from ...raft import RaftCore, Role
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._base._deadlines import Deadlines
+from .._driver import Driver
+from .._execution._processor import CommandProcessor
+from .._members._address_book import AddressBook
+from .._state._applied import AppliedState
+from .._state._space import Space
+from .._writes._applier import Applier
+
+T = TypeVar("T")
+
+_AGAIN_SECONDS = 0.05
+"""How long a read waits before it tries again to find a leader."""
+
+
+class Read(Deferred[Any]):
+    """A read whose result a caller waits for. Cancelling it ends the wait."""
+
+    action: Callable[[], Any] | None
+    forward: bool
+    deadline: float
+    timeout: float
+    no_leader: NotLeader | None = None
+    """The error with which the last attempt has ended, while the read waits for a leader."""
+
+    def expire(self) -> None:
+        """Fail, because the deadline has passed."""
+        self.errback(self.no_leader or DeadlineExceeded("read", self.timeout))
+
+
+class Reads(Part):
+    """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        deadlines: Deadlines,
+        book: AddressBook,
+        space: Space,
+        applier: Applier,
+        processor: CommandProcessor,
+    ) -> None:
+        super().__init__(node)
+        self._budget = node.budget
+        self._core = core
+        self._driver = driver
+        self._state = state
+        self._deadlines = deadlines
+        self._book = book
+        self._space = space
+        self._applier = applier
+        self._processor = processor
+        self._gathered: list[Read] = []
+        self._waiting: dict[Deferred[int], list[Read]] = {}
+        self.count = 0
+        """The number of reads that have not ended."""
+        self._again: list[Read] = []
+        """Reads that wait for the next attempt."""
+        self._timer = Timer(node.clock, self._try_again)
+        self._held: list[Read] = []
+        """Reads that have their index applied, and wait until the application may read."""
+        self._held_timer = Timer(node.clock, self._release_held)
+
+    def submit(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
+        """Add a read. The caller has checked the timeout.
+
+        :param action: reads the state, and returns the result. With None, that is the read index.
+        :raises ConsensusError: if the read is refused at once.
+        """
+        read = self._begin(action, timeout, forward)
+        if not self._gathered:
+            self._clock.callLater(0, self._flush)
+        self._gathered.append(read)
+        return read
+
+    def submit_stale(self, action: Callable[[], Any] | None, timeout: float | None) -> Deferred[Any]:
+        """Read this node's state without a read index: at once, unless the state is being replaced or checked.
+
+        :raises ConsensusError: if the read is refused at once.
+        """
+        if self._state.readable and action is None:
+            return succeed(self._state.index)
+        if self._state.readable and action is not None and self._processor.may_read():
+            return execute(action)
+        read = self._begin(action, timeout, False)
+        token: Deferred[int] = Deferred()
+        self._waiting[token] = [read]
+        self._await(0, token)
+        return read
+
+    def _begin(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
+        config = self._config
+        if self.count >= config.max_pending_reads:
+            raise Overloaded("reads", config.max_pending_reads)
+        self.count += 1
+        read = Read()
+        read.action = action
+        read.forward = forward
+        read.timeout = config.effective_proposal_timeout if timeout is None else timeout
+        read.deadline = self._clock.seconds() + read.timeout
+        self._deadlines.add(read, timeout is None)
+        return read
+
+    def _flush(self) -> None:
+        """Ask for a read index for all gathered reads. :meth:`stop` must find each read at any time."""
+        if not self._gathered:
+            return
+        batch, self._gathered = self._gathered, []
+        local: list[Read] = []
+        if self._core.role is not Role.LEADER:
+            local = [read for read in batch if not read.forward]
+            batch = [read for read in batch if read.forward]
+        token: Deferred[int] = Deferred()
+        if batch:
+            self._waiting[token] = batch
+            _ = token.addCallback(self._await, token)
+            _ = token.addErrback(self._failed, token)
+        if local:
+            self._refuse(local, self._book.not_leader())
+        if batch:
+            self._driver.read(token)
+
+    def _await(self, index: int, token: Deferred[int]) -> None:
+        """Wait until the read index is applied."""
+        if self._space.full and self._core.last.index < index and token in self._waiting:
+            # With a full disk, this node may not get the missing entries until somebody makes room (S-10).
+            self._refuse(self._waiting.pop(token), self._book.not_leader())
+            return
+        waiting = self._applier.when_applied(index)
+        _ = waiting.addCallbacks(self._ready, self._failed, callbackArgs=(token,), errbackArgs=(token,))
+
+    def _ready(self, index: int, token: Deferred[int]) -> None:
+        if not self._state.readable and token in self._waiting:
+            self._await(index, token)
+            return
+        batch = self._waiting.pop(token, None)
+        if batch is not None:
+            self._execute(batch, index)
+
+    def _execute(self, batch: list[Read], index: int) -> None:
+        batch = self._without_held(batch)
+        for done, read in enumerate(batch):
+            if self._budget.over:
+                # Still linearizable: the state can only be newer when the rest is read.
+                rest: Deferred[int] = Deferred()
+                self._waiting[rest] = batch[done:]
+                self._budget.later(partial(self._ready, index, rest))
+                return
+            self.count -= 1
+            if read.called:
+                continue
+            try:
+                value = index if read.action is None else read.action()
+            except BaseException:
+                read.errback(Failure())  # the caller's own function, and so the caller's own exception
+            else:
+                read.callback(value)
+
+    def _without_held(self, batch: list[Read]) -> list[Read]:
+        """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
+        try:
+            if self._processor.may_read():
+                return batch
+            self._held += [read for read in batch if read.action is not None]
+            self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+        except MemberUnfit as error:
+            self._refuse([read for read in batch if read.action is not None], error)
+        return [read for read in batch if read.action is None]
+
+    def _release_held(self) -> None:
+        held, self._held = self._held, []
+        waiting = [read for read in held if not read.called]
+        self.count -= len(held) - len(waiting)
+        if waiting:
+            token: Deferred[int] = Deferred()
+            self._waiting[token] = waiting
+            self._await(0, token)
+
+    def read_now(self, read: Callable[[Any], T]) -> T:
+        """Return a function of the present state, for a check or a report that cannot wait.
+
+        :raises NotLeader, MemberUnfit: if the application may not read the state.
+        """
+        if not self._processor.may_read():
+            raise self._book.not_leader()
+        result: T = self._processor.read(read)
+        return result
+
+    def _failed(self, failure: Failure, token: Deferred[int]) -> None:
+        batch = self._waiting.pop(token, None)
+        if batch is None:
+            return
+        error = failure.value
+        if isinstance(error, NotLeader):
+            # A read has no effect, so it can be tried again. Often there is a new leader a moment later.
+            for read in batch:
+                read.no_leader = error
+            self._again += [read for read in batch if read.forward]
+            batch = [read for read in batch if not read.forward]
+            if self._again:
+                self._timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+        self._refuse(batch, error if isinstance(error, ConsensusError) else NodeStopped(error))
+
+    def _try_again(self) -> None:
+        batch, self._again = self._again, []
+        waiting = [read for read in batch if not read.called]
+        if self._core.leader_id is not None:
+            for read in waiting:
+                read.no_leader = None
+        self.count -= len(batch) - len(waiting)
+        self._gathered = waiting + self._gathered
+        self._flush()
+
+    def _refuse(self, batch: list[Read], error: ConsensusError) -> None:
+        for read in batch:
+            self.count -= 1
+            if not read.called:
+                read.errback(error)
+
+    def stop(self) -> None:
+        """Fail every read with ``NodeStopped``."""
+        waiting, self._waiting = self._waiting, {}
+        gathered, self._gathered = self._gathered, []
+        again, self._again = self._again, []
+        held, self._held = self._held, []
+        for batch in (gathered, again, held, *waiting.values()):
+            self._refuse(batch, NodeStopped(self._lifecycle.cause))

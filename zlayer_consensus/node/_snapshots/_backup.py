@@ -1,0 +1,52 @@
+"""Reads a node's snapshot as a backup file."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+from typing import Final
+
+from ...storage import BACKUP_DIGEST_BYTES, BackupHeader, ISnapshotReader, encode_backup_head
+
+_CHUNK_BYTES: Final = 256 << 10
+"""Bytes that are read at a time. No more of a backup is in memory."""
+
+
+class BackupReader:
+    """A backup that is read chunk by chunk, from :meth:`Serving.open_backup`. The node keeps it until it is closed.
+
+    :param check_running: raises ``NodeStopped`` once the node has stopped.
+    """
+
+    def __init__(self, header: BackupHeader, reader: ISnapshotReader, check_running: Callable[[], None]) -> None:
+        head = encode_backup_head(header)
+        self.index: int = reader.manifest.point.last.index
+        """The log index of the state."""
+        self.size: int = len(head) + reader.manifest.size + BACKUP_DIGEST_BYTES
+        """The size of the file in bytes."""
+        self._reader = reader
+        self._check_running = check_running
+        self._head = head
+        self._digest = sha256(head)
+        self._ranges = (
+            (part, offset, min(_CHUNK_BYTES, size - offset))
+            for part, (size, _) in enumerate(header.parts)
+            for offset in range(0, size, _CHUNK_BYTES)
+        )
+        self._has_ended = False
+
+    async def read(self) -> bytes:
+        """Return the next chunk of the file, which is empty at the end. Calls must not overlap, or follow an error."""
+        self._check_running()
+        if self._head:
+            data, self._head = self._head, b""
+        elif where := next(self._ranges, None):
+            data = await self._reader.read(*where)
+            self._digest.update(data)
+        else:
+            data, self._has_ended = b"" if self._has_ended else self._digest.digest(), True
+        return data
+
+    def close(self) -> None:
+        """Let the node delete the snapshot."""
+        self._reader.close()

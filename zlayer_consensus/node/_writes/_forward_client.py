@@ -1,0 +1,495 @@
+"""Forwards requests to the leader: in order, over one hop at most, and never executed twice (J-42, H-88).
+
+A proposal that certainly did nothing waits for a leader until its deadline, unless a later one has been sent. A request
+that was sent and got no reply has an unknown outcome.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+import attrs
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.python.failure import Failure
+
+from ..._callers.waiting import reply_margin
+from ..._encoding import cbor
+from ..._encoding.typed import Codec
+from ...errors import (
+    ConsensusError,
+    InvalidMessage,
+    NodeStopped,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ResultUnavailable,
+    TransferInProgress,
+)
+from ...network import (
+    MAX_FORWARDED,
+    MAX_TIMEOUT_MS,
+    ForwardedOutcome,
+    ForwardedProposal,
+    OperateReply,
+    OperateRequest,
+    Progress,
+    ProposeReply,
+    ProposeRequest,
+    RpcReply,
+    decode_forwarded_error,
+)
+from ...raft import EntryKind, RaftCore
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._driver import Driver
+from .._execution._proposal import Proposal
+from .._execution._replies import NO_ROOM, describe, for_caller
+from .._members._address_book import AddressBook
+from .._members._operations import Operation
+from .._members._peers import Peers
+from .._state._applied import AppliedState
+
+_LARGE_BYTES = 64 << 10
+"""On a slow link, a transport may see no progress of a larger batch for seconds."""
+_SPREAD = 0.1
+"""The proposals of a batch were made within this part of the time that the first one has left."""
+_SMALL_RESULT_BYTES = 1024
+"""The leader's reply always has room for such a result."""
+
+_Outcome: TypeAlias = ForwardedOutcome | ConsensusError
+_T = TypeVar("_T")
+
+
+@attrs.define(eq=False)
+class _Sent:
+    """A batch of proposals that was sent to a leader.
+
+    :param moved_at: when it was sent, or when more of its bytes last arrived.
+    :param carried: earlier proposals that the leader has refused. They are sent again if it refuses this batch, too.
+    """
+
+    leader_id: int
+    term: int
+    proposals: list[Proposal]
+    moved_at: float
+    carried: list[Proposal] = attrs.Factory(list)
+    size: int = attrs.field(init=False)
+    payloads: set[bytes] = attrs.field(init=False)
+    results: dict[int, bytes | None] = attrs.Factory(dict)
+    """By index, the large results that its commands have had at this node."""
+
+    def __attrs_post_init__(self) -> None:
+        self.size = sum(len(each.entry.payload) for each in self.proposals)
+        self.payloads = {each.entry.payload for each in self.proposals}
+
+
+class _Withheld(NamedTuple):
+    """An outcome that the caller gets once this node has applied the entry ``commit``, or at the time ``until``."""
+
+    outcome: _Outcome
+    commit: int
+    until: float
+
+
+class _WithheldOutcomes:
+    """Outcomes that wait until this node has applied their entries, so that callers see their own writes."""
+
+    def __init__(self, node: NodeContext, state: AppliedState, settle: Callable[[Proposal, _Outcome], None]) -> None:
+        self._node = node
+        self._state = state
+        self._settle = settle
+        self._outcomes: OrderedDict[Proposal, _Withheld] = OrderedDict()
+        self._timer = Timer(node.clock, self.deliver_due)
+
+    def add(self, proposal: Proposal, outcome: _Outcome, commit: int) -> None:
+        """Withhold an outcome for a heartbeat interval at most, and not beyond the proposal's timeout.
+
+        A missing result is worth the whole timeout, because this node computes it, too.
+        """
+        is_missing = isinstance(outcome, ResultUnavailable) and outcome.problem == NO_ROOM
+        until = proposal.deadline if is_missing else self._node.clock.seconds() + self._node.config.heartbeat_interval
+        self._outcomes[proposal] = _Withheld(outcome, commit, until)
+        proposal.on_expiry = self._deliver
+
+    def deliver_due(self) -> None:
+        """Deliver the outcomes whose entries are applied, or that have waited long enough."""
+        while self._outcomes:
+            proposal, (_, commit, until) = next(iter(self._outcomes.items()))
+            if self._state.index < commit and self._node.clock.seconds() < until:
+                self._timer.start_by(until)
+                return
+            self._deliver(proposal)
+
+    def deliver_all(self) -> None:
+        """Deliver every outcome now."""
+        while self._outcomes:
+            self._deliver(next(iter(self._outcomes)))
+
+    def _deliver(self, proposal: Proposal) -> None:
+        self._settle(proposal, self._outcomes.pop(proposal).outcome)
+
+
+class _RequestNumbers:
+    """Numbers the forwarded requests, so that the leader can put them in order and recognise duplicates."""
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._unanswered: dict[int, int] = {}
+        """The terms of the requests that have no reply yet, by number, oldest first."""
+
+    def take(self, term: int) -> tuple[int, int]:
+        """Return the number of this term's oldest request that waits for its reply, and the number of a new one."""
+        self._last += 1
+        self._unanswered[self._last] = term
+        return next(number for number, each in self._unanswered.items() if each == term), self._last
+
+    def answered(self, result: _T, number: int) -> _T:
+        """Record that a request has ended, and pass its result on."""
+        del self._unanswered[number]
+        return result
+
+
+class ForwardClient(Part):
+    """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
+
+    Proposals are sent in batches, of which ``inflight_forwards`` may be in flight for each leader and term. New
+    proposals gather for the next batch. No batch follows large ones before their replies, because it could overtake
+    them by more than the leader waits. Batches that may be lost hold up the next one for an election timeout, or large
+    ones for ``rpc_timeout``; the leader never appends a batch after a later one.
+
+    Callers get their results once this node has applied the batch, so that its state includes their own writes. They
+    wait for a heartbeat interval at most, and the wait never turns a result into an error.
+
+    :param has_become_leader: called while proposals wait here that this node could append; see :meth:`take_back`.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        state: AppliedState,
+        book: AddressBook,
+        peers: Peers,
+        *,
+        has_become_leader: Callable[[], object],
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._driver = driver
+        self._book = book
+        self._peers = peers
+        self._has_become_leader = has_become_leader
+        self._numbers = _RequestNumbers()
+        # A proposal is first queued, then in flight, and then its outcome is withheld.
+        self._waiting: deque[Proposal] = deque()
+        self._in_flight: dict[_Sent, None] = {}
+        self.withheld = _WithheldOutcomes(node, state, self._settle)
+        self._missing: dict[int, bytes | None] = {}
+        """By index, the results for which the leader's reply had no room. None until this node has them."""
+        self._pipeline: list[_Sent] = []
+        """The newest batches in flight, to one leader, oldest first. Nothing can have been appended after them."""
+        self._timer = Timer(node.clock, self._send_next)
+        self._retry_interval = node.config.heartbeat_interval / 4
+        self._not_before = -math.inf
+        """When the leader is tried again, after it has refused a batch."""
+        self._wait_until = self._clock.seconds() + 2 * node.config.election_timeout_max
+        """From then on, proposals do not wait for a leader. Infinite while there is one."""
+        self._is_member = bool(core.membership.members)
+        self._overloaded: tuple[Overloaded, float] | None = None
+        """The present leader's latest refusal of that kind, and when it arrived."""
+
+    def add(self, batch: Sequence[Proposal]) -> None:
+        """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
+        may_wait = self._refusal() is None or self._clock.seconds() < self._wait_until
+        refused: list[Proposal] = []
+        for proposal in batch:
+            proposal.refusal = self._refusal()
+            (self._waiting if may_wait and proposal.forward else refused).append(proposal)
+        for proposal in refused:
+            proposal.fail(proposal.refusal or self._book.not_leader())
+        self._send_next()
+
+    @property
+    def queued(self) -> int:
+        """The number of proposals that wait to be sent."""
+        return len(self._waiting)
+
+    def take_back(self) -> deque[Proposal]:
+        """Remove and return the queued proposals, because this node is about to append them, or later ones."""
+        waiting, self._waiting, self._pipeline = self._waiting, deque(), []
+        return waiting
+
+    def _refusal(self) -> ConsensusError | None:
+        """Return why there is no other node to send proposals to, or None if there is one."""
+        if (target := self._core.transferring) is not None:
+            return TransferInProgress(target)
+        leader = self._book.leader()
+        return self._book.not_leader() if leader is None or leader.node_id == self._me.node_id else None
+
+    def leader_changed(self) -> None:
+        """Send the queued proposals to a new leader, without waiting for the batch sent to the old one."""
+        was_member, self._is_member = self._is_member, bool(self._core.membership.members)
+        if self._core.leader_id is not None:
+            self._wait_until = math.inf
+        elif self._wait_until == math.inf or not was_member:
+            self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
+        self._not_before, self._overloaded = -math.inf, None
+        self._send_in(0)
+
+    def _send_in(self, seconds: float) -> None:
+        """Try to send the queued proposals after ``seconds``, instead of at any other scheduled time."""
+        if self._waiting:
+            self._timer.start(seconds)
+        else:
+            self._timer.cancel()
+
+    def _send_next(self) -> None:
+        core, now = self._core, self._clock.seconds()
+        while self._waiting and (self._waiting[0].called or (self._lifecycle.leaving and core.leader_id is None)):
+            self._waiting.popleft().fail(NodeStopped())
+        self._refuse_for_leader(now)
+        if not self._waiting or not self._lifecycle.running:
+            return
+        if core.takes_proposals:
+            self._has_become_leader()
+        elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
+            assert core.leader_id is not None
+            self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
+            if self._pipeline_has_room():
+                self._send_in(0)
+                return
+        self._send_in(self._retry_interval)
+
+    def _refuse_for_leader(self, now: float) -> None:
+        """Refuse what is held up behind the batches of an overloaded leader. It would arrive too late to run."""
+        while self._overloaded is not None and self._waiting and self._awaits_reply(now):
+            (error, at), first = self._overloaded, self._waiting[0]
+            if now > at + first.timeout or now < first.submitted_at + _SPREAD * first.timeout:
+                return
+            self._waiting.popleft().fail(error)
+
+    def _pipeline_is_current(self) -> bool:
+        current = self._core.leader_id, self._core.term
+        return bool(self._pipeline) and (self._pipeline[0].leader_id, self._pipeline[0].term) == current
+
+    def _pipeline_is_large(self) -> bool:
+        return sum(each.size for each in self._pipeline) > _LARGE_BYTES
+
+    def _pipeline_has_room(self) -> bool:
+        """Return whether batches are in flight to the leader, and another one may follow them at once."""
+        return (
+            len(self._pipeline) < self._config.inflight_forwards
+            and self._pipeline_is_current()
+            and not self._pipeline_is_large()
+            and not any(each.carried for each in self._pipeline)
+        )
+
+    def _awaits_reply(self, now: float) -> bool:
+        """Return whether the next batch has to wait for those before it."""
+        if not self._pipeline_is_current() or self._pipeline_has_room():
+            return False
+        silence = now - self._pipeline[-1].moved_at
+        return silence < self._config.election_timeout_min or (
+            silence < self._config.bulk_timeout and self._pipeline_is_large()
+        )
+
+    def _next_batch(self) -> list[Proposal]:
+        """Take as many proposals from the front of the queue as fit into one request."""
+        batch: list[Proposal] = []
+        size, limit, spread = 0, self._config.max_payload_bytes, 0.0
+        while self._waiting and len(batch) < MAX_FORWARDED:
+            proposal = self._waiting[0]
+            if proposal.called:  # expired or cancelled, and never sent
+                self._waiting.popleft().release()
+                continue
+            size += len(proposal.entry.payload)
+            if batch and (size > limit or abs(proposal.submitted_at - batch[0].submitted_at) > spread):
+                break
+            if not batch:  # the reply waits for the last call, and must not come too late for the first
+                spread = _SPREAD * (proposal.deadline - self._clock.seconds())
+            batch.append(self._waiting.popleft())
+        return batch
+
+    def _send(self, sent: _Sent) -> None:
+        self._in_flight[sent] = None
+        self._pipeline = [*self._pipeline, sent] if self._pipeline_has_room() else [sent]
+        now = sent.moved_at
+        forwarded = []
+        longest = 0.001
+        for proposal in sent.proposals:
+            payload, kind, session, sequence, frees = proposal.entry
+            remaining = proposal.deadline - now
+            longest = max(longest, remaining)
+            remaining -= reply_margin(remaining)  # so that the caller learns if its command has timed out in the queue
+            proposal.sent, proposal.refusal = True, None
+            forwarded.append(
+                ForwardedProposal(
+                    payload, int(kind), session, sequence, _milliseconds(remaining), frees, proposal.previous
+                )
+            )
+        request = ProposeRequest(sent.term, *self._numbers.take(sent.term), tuple(forwarded))
+
+        def moved(_size: int) -> None:
+            sent.moved_at = self._clock.seconds()
+
+        _ = self._call(sent.leader_id, request, longest, moved).addCallbacks(
+            self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
+        )
+
+    def _end(self, sent: _Sent, outcomes: Sequence[_Outcome], term: int = 0, commit: int = 0) -> None:
+        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so.
+
+        :param term, commit: from the reply. This node should apply ``commit`` before the callers get their outcomes.
+        """
+        if sent not in self._in_flight:
+            return
+        del self._in_flight[sent]
+        newest = sent in self._pipeline
+        ended: list[tuple[Proposal, _Outcome]] = [
+            *((each, each.refusal or self._book.not_leader()) for each in sent.carried),
+            *zip(sent.proposals, outcomes, strict=True),
+        ]
+        refused: deque[Proposal] = deque()
+        # Only from the end of the newest batches, so that none is sent again after a later one.
+        while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
+            proposal = ended.pop()[0]
+            proposal.sent, proposal.refusal = False, refusal
+            refused.appendleft(proposal)
+            self._not_before = self._clock.seconds() + self._retry_interval
+        if newest and (following := self._leave_pipeline(sent, all_refused=not ended)):
+            following.carried[:0] = refused
+        else:
+            self._waiting.extendleft(reversed(refused))
+        for proposal, outcome in ended:
+            if commit:
+                self.withheld.add(proposal, outcome, commit)
+            else:
+                self._settle(proposal, outcome)
+        if commit:
+            self._driver.reported_commit(sent.leader_id, term, commit)
+            self.withheld.deliver_due()
+        self._send_in(0)  # last, so that callers who propose again at once get into the next batch
+
+    def _leave_pipeline(self, sent: _Sent, *, all_refused: bool) -> _Sent | None:
+        """Remove a batch, and return the next one. If any of it may be in the log, the earlier batches leave, too."""
+        at = self._pipeline.index(sent)
+        following = self._pipeline[at + 1] if at + 1 < len(self._pipeline) else None
+        del self._pipeline[at if all_refused else 0 : at + 1]
+        return following
+
+    def _replied(self, reply: RpcReply, sent: _Sent) -> None:
+        if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
+            self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
+            return
+        outcomes = [self._error_of(each) if each.error else each for each in reply.outcomes]
+        for each in outcomes:
+            if isinstance(each, ResultUnavailable) and sent in self._in_flight:
+                self._missing[each.index] = sent.results.get(each.index)
+            elif isinstance(each, Overloaded):
+                self._overloaded = each, self._clock.seconds()
+        self._end(sent, outcomes, reply.term, reply.commit)
+
+    def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:
+        """Keep the result of a command that this node may have forwarded, in case the leader cannot send it.
+
+        :param command: as it was proposed.
+        :param value, codec: the outcome of the entry; see :func:`~.for_caller`.
+        """
+        keepers = [self._missing] if index in self._missing else []
+        for sent in self._in_flight:
+            if command in sent.payloads and len(sent.results) < 2 * MAX_FORWARDED:
+                keepers.append(sent.results)
+        if keepers:
+            with suppress(ConsensusError):  # the leader reports that
+                if len(result := for_caller(index, value, codec, None)) > _SMALL_RESULT_BYTES:
+                    for each in keepers:
+                        each[index] = result
+
+    def _settle(self, proposal: Proposal, outcome: _Outcome) -> None:
+        if isinstance(outcome, ResultUnavailable) and (own := self._missing.pop(outcome.index, None)):
+            outcome = ForwardedOutcome("", own, outcome.index)
+        if not isinstance(outcome, ForwardedOutcome):
+            proposal.fail(self._book.not_leader() if isinstance(outcome, TransferInProgress) else outcome)
+            return
+        value: Any = outcome.index
+        try:
+            if proposal.entry.kind == EntryKind.COMMAND:
+                value = outcome.payload if proposal.codec is None else proposal.codec.decode(outcome.payload)
+        except Exception as error:  # an error in the application's conversion concerns this proposal only
+            proposal.fail(ResultUnavailable(outcome.index, describe(error)))
+        else:
+            proposal.succeed(outcome.index, value)
+
+    def _failed(self, failure: Failure, sent: _Sent) -> None:
+        self._end(sent, [self._meaning(failure)] * len(sent.proposals))
+
+    async def operation(self, operation: Operation, timeout: float) -> Any:
+        """Have the leader execute an administrative operation; return its result as plain data."""
+        leader = self._book.leader()
+        if leader is None:
+            raise self._book.not_leader()
+        term = self._core.term
+        request = OperateRequest(
+            term, *self._numbers.take(term), operation.name, operation.encode(), _milliseconds(timeout)
+        )
+        try:
+            # The network's timeout starts anew while earlier requests are arriving; the caller's must not.
+            limit = timeout + 2 * self._config.control_timeout
+            reply = await self._call(leader.node_id, request, timeout).addTimeout(limit, self._clock)
+        except CancelledError:
+            if self._lifecycle.running:
+                raise
+            raise OutcomeUnknown("the node stopped after it had forwarded the request") from None
+        except Exception as error:
+            raise self._meaning(Failure()) from error
+        if not isinstance(reply, OperateReply):
+            raise OutcomeUnknown("the leader responded with the wrong message")
+        if reply.error:
+            raise self._error_of(reply)
+        try:
+            return cbor.loads(reply.payload, max_items=cbor.MANY_ITEMS)
+        except cbor.CborError as error:
+            raise OutcomeUnknown(f"the operation was done, but the leader's reply cannot be read ({error})") from error
+
+    def _call(
+        self, leader_id: int, request: ProposeRequest | OperateRequest, timeout: float, progress: Progress | None = None
+    ) -> Deferred[RpcReply]:
+        # Wait a little longer than the leader itself does, so that its reply can still arrive.
+        limit = min(timeout, MAX_TIMEOUT_MS / 1000) + self._config.control_timeout
+        return self._peers.call(leader_id, request, limit, progress).addBoth(self._numbers.answered, request.number)
+
+    def _meaning(self, failure: Failure) -> ConsensusError:
+        """Return the error for the caller of a forwarded request that got no reply."""
+        error = failure.value
+        if isinstance(error, PeerUnreachable) and not error.sent:
+            return self._book.not_leader()  # nothing has happened; the caller can ask the leader itself
+        if isinstance(error, Overloaded | NotLeader | OutcomeUnknown | InvalidMessage):
+            return error  # refused before anything happened, or already unknown
+        # Other refusals depend on the moment: on who runs at the leader's address, and on what it knows of this node.
+        # Another copy of the request may arrive at a better one.
+        return OutcomeUnknown(f"the request was forwarded to the leader, and then: {error}")
+
+    def _error_of(self, reply: ForwardedOutcome | OperateReply) -> ConsensusError:
+        """Decode an error. Take the leader's id from it, but its addresses from our configuration only (A-30)."""
+        error = decode_forwarded_error(reply.error, reply.payload)
+        return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
+
+    def stop(self) -> None:
+        """Deliver the known outcomes. Other proposals have an unknown outcome if they were sent, else did nothing."""
+        self.withheld.deliver_all()
+        in_flight, self._in_flight = self._in_flight, {}
+        waiting = [*(each for sent in in_flight for each in sent.carried), *self.take_back()]
+        for proposal in [each for sent in in_flight for each in sent.proposals]:
+            proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
+        for proposal in waiting:
+            proposal.fail(NodeStopped(self._lifecycle.cause))
+
+
+def _milliseconds(seconds: float) -> int:
+    return int(min(max(1.0, seconds * 1000), MAX_TIMEOUT_MS))

@@ -1,0 +1,358 @@
+"""The leader's side of forwarding: executes the proposals and administrative operations that followers send.
+
+Proposals go on to ``Proposals.submit``, like those of the leader's own clients, and operations to ``Admin``.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from twisted.internet.defer import Deferred
+from twisted.python.failure import Failure
+
+from ..._encoding import cbor
+from ...errors import (
+    ConsensusError,
+    ConversionError,
+    DomainError,
+    InvalidMessage,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    ResultUnavailable,
+)
+from ...network import (
+    MAX_OUTCOME_BYTES,
+    MAX_TIMEOUT_MS,
+    Envelope,
+    ForwardedOutcome,
+    ForwardedProposal,
+    OperateReply,
+    OperateRequest,
+    ProposeReply,
+    ProposeRequest,
+    encode_forwarded_error,
+)
+from ...raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._base._lifecycle import error_in
+from .._execution._proposal import Applied, Proposal, check_session
+from .._execution._replies import NO_ROOM, describe
+from .._members._address_book import AddressBook
+from .._members._admin import Admin
+from .._members._operations import decode_operation
+from .._state._applied import AppliedState
+from .._state._sessions import SessionSettings, decode_registration
+from ._proposals import Proposals
+
+_MAX_OPERATIONS = 64
+"""The most forwarded administrative operations in progress at once."""
+_RESERVED = 1024
+"""Bytes reserved for each outcome of a batch, whatever the size of the others."""
+_HELD_BYTES = 1 << 20
+"""When more bytes of a member's batches wait for an earlier one, no further batch waits."""
+_WINDOW = 1024
+"""How many accepted requests are remembered while an older one is missing. Beyond that, it is treated as seen."""
+
+
+class _Held(NamedTuple):
+    """A forwarded batch that waits for an earlier one, which it has overtaken."""
+
+    envelope: Envelope
+    request: ProposeRequest
+    reply: Deferred[ProposeReply]
+    timer: Timer
+
+
+class ForwardServer(Part):
+    """Executes forwarded proposals and administrative operations at the leader, each of them once.
+
+    :param start: this node's term and vote when it started.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        book: AddressBook,
+        proposals: Proposals,
+        admin: Admin,
+        applied: AppliedState,
+        start: HardState,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._book = book
+        self._proposals = proposals
+        self._admin = admin
+        self._applied = applied
+        self._duplicates = DuplicateFilter(node.me.node_id, start)
+        self._operations = 0
+        self._held: dict[int, list[_Held]] = {}
+        """By sender, in the order of their numbers."""
+
+    def _refusal(self, envelope: Envelope, request: ProposeRequest | OperateRequest) -> ConsensusError | None:
+        """Return the reason to refuse a request, or None to execute it.
+
+        If this node's term is newer, later requests of the same sender may be in the log already (H-88).
+        """
+        core = self._core
+        sender, run_id = envelope.sender_id, envelope.sender_run_id
+        if self._duplicates.known(sender, run_id, request):
+            return OutcomeUnknown("the request arrived a second time, or too late to tell")
+        if core.role is not Role.LEADER or core.term != request.term:
+            return self._book.not_leader()
+        if sender not in core.membership.members:
+            return self._book.not_leader()  # its removal is not committed yet; its clients can ask another member
+        self._duplicates.take(sender, run_id, request)
+        return None
+
+    def propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
+        """Propose the commands of another node's clients, in order; fires with one outcome for each.
+
+        A batch that has overtaken another one waits for it for a while. Otherwise that one could not be appended.
+        """
+        sender = envelope.sender_id
+        if self._must_wait(envelope, request):
+            timer = self._clock.callLater(self._config.control_timeout, self._release, sender, request.number)
+            held = _Held(envelope, request, Deferred(), timer)
+            self._held[sender] = sorted([*self._held.get(sender, ()), held], key=lambda each: each.request.number)
+            return held.reply
+        self._release(sender, request.number - 1)
+        reply = self._propose(envelope, request)
+        self._release(sender)
+        return reply
+
+    def _must_wait(self, envelope: Envelope, request: ProposeRequest) -> bool:
+        """Return whether a batch is early, and there is room for it. A sender pipelines only behind small batches."""
+        core, sender, run_id = self._core, envelope.sender_id, envelope.sender_run_id
+        held = self._held.get(sender, ())
+        return (
+            len(held) + 1 < self._config.inflight_forwards
+            and sum(len(each.payload) for batch in held for each in batch.request.proposals) <= _HELD_BYTES
+            and (core.role, core.term) == (Role.LEADER, request.term)
+            and sender in core.membership.members
+            and self._duplicates.is_early(sender, run_id, request)
+        )
+
+    def _release(self, sender: int, up_to: int = -1) -> None:
+        """Execute a sender's waiting batches whose turn has come, and in any case those with numbers ``up_to``."""
+        while held := self._held.get(sender):
+            envelope, request, reply, timer = held[0]
+            run_id = envelope.sender_run_id
+            same_run = self._duplicates.is_latest_run(sender, run_id)
+            if same_run and request.number > up_to and self._duplicates.is_early(sender, run_id, request):
+                return
+            del held[0]
+            timer.cancel()
+            if same_run:
+                _ = self._propose(envelope, request).chainDeferred(reply)
+            else:
+                reply.errback(OutcomeUnknown("its sender has restarted"))
+
+    def stop(self) -> None:
+        """Refuse the batches that wait."""
+        held, self._held = self._held, {}
+        for each in [each for batches in held.values() for each in batches]:
+            each.reply.errback(NodeStopped(self._lifecycle.cause))
+
+    def _propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
+        results = _Results(len(request.proposals), self._core, self._applied)
+        refusal = self._refusal(envelope, request)
+        for position, forwarded in enumerate(request.proposals):
+            if refusal is not None:
+                results.failed(position, refusal)
+                continue
+            try:
+                proposal = self._submit(forwarded)
+            except Exception as error:  # one bad proposal must not fail the others
+                results.failed(
+                    position, error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
+                )
+                continue
+            _ = proposal.addCallbacks(
+                results.applied, results.refused, callbackArgs=(position, forwarded.kind), errbackArgs=(position,)
+            )
+        return results.ended
+
+    def _submit(self, forwarded: ForwardedProposal) -> Proposal:
+        """Submit one forwarded proposal. The processor checks a command before it gets into the log.
+
+        :raises ConsensusError, ValueError: if it is refused at once.
+        """
+        payload, kind, session, sequence, timeout_ms, frees, previous = forwarded
+        if kind not in (EntryKind.COMMAND, EntryKind.SESSION, EntryKind.NOOP):
+            raise InvalidMessage(f"an entry of kind {kind} cannot be proposed")
+        check_session(session, sequence)
+        if not 0 < timeout_ms <= MAX_TIMEOUT_MS:
+            raise InvalidMessage(f"timeout_ms is {timeout_ms}")
+        if kind == EntryKind.SESSION and session:
+            payload = b""  # it acknowledges replies
+        elif kind == EntryKind.SESSION:
+            payload = SessionSettings.of(self._config).encode(*decode_registration(payload)[1:])
+        elif kind == EntryKind.NOOP:
+            payload = bytes(len(payload))  # any other content is the note of a restore
+        proposal = self._proposals.submit(NewEntry(payload, kind, session, sequence, frees), timeout_ms / 1000)
+        proposal.forward, proposal.indexed, proposal.unchecked = False, True, kind == EntryKind.COMMAND
+        proposal.previous = previous
+        return proposal
+
+    async def operate(self, envelope: Envelope, request: OperateRequest) -> OperateReply:
+        """Execute an administrative operation that another node has forwarded."""
+        if not 0 < request.timeout_ms <= MAX_TIMEOUT_MS:
+            raise InvalidMessage(f"timeout_ms is {request.timeout_ms}")
+        operation = decode_operation(request.operation, request.arguments)
+        refusal = self._refusal(envelope, request)
+        if refusal is not None:
+            return OperateReply(*_encode_error(refusal))
+        if self._operations >= _MAX_OPERATIONS:
+            raise Overloaded("forwarded operations", _MAX_OPERATIONS)
+        self._operations += 1
+        try:
+            result = await self._admin.execute(operation, request.timeout_ms / 1000)
+        except Exception as error:
+            return OperateReply(*_encode_error(error))
+        finally:
+            self._operations -= 1
+        return OperateReply("", cbor.dumps(result))
+
+
+def _encode_error(error: BaseException) -> tuple[str, bytes]:
+    """Return an error's code and encoded attributes, for the node that forwarded the request."""
+    if not isinstance(error, ConsensusError) or not error.travels:
+        # A node that stops does not know whether the operation had started.
+        error = OutcomeUnknown(
+            str(error) if isinstance(error, NodeStopped) else f"the leader failed: {describe(error)}"
+        )
+    return encode_forwarded_error(error)
+
+
+class _Results:
+    """Collects the outcomes of a batch of forwarded proposals. ``ended`` fires when all of them are there."""
+
+    def __init__(self, count: int, core: RaftCore, state: AppliedState) -> None:
+        self._core = core
+        self._state = state
+        self._commit = 0
+        self.ended: Deferred[ProposeReply] = Deferred()
+        self._outcomes: list[ForwardedOutcome | None] = [None] * count
+        self._missing = count
+        self._room = MAX_OUTCOME_BYTES - count * _RESERVED
+
+    def applied(self, applied: Applied, position: int, kind: int) -> None:
+        """Add the encoded result of a proposal."""
+        self._commit = applied.index
+        payload = applied.result if kind == EntryKind.COMMAND else b""
+        if not self._has_room(payload):
+            self.failed(position, ResultUnavailable(applied.index, NO_ROOM))
+        else:
+            self._add(position, "", payload, applied.index)
+
+    def refused(self, failure: Failure, position: int) -> None:
+        """Add the failure of a proposal."""
+        if failure.check(DomainError, ResultUnavailable):  # a result of the entry that has just been applied
+            self._commit = self._state.index
+        self.failed(position, error_in(failure))
+
+    def failed(self, position: int, error: BaseException) -> None:
+        """Add an error as the outcome of a proposal."""
+        try:
+            code, payload = _encode_error(error)
+        except ConversionError as problem:  # an application's error may have attributes that do not encode
+            code, payload = _encode_error(InvalidMessage(describe(problem)))
+        if not self._has_room(payload):
+            unknown = "it has an outcome, but there is no room for it in the leader's reply"
+            code, payload = _encode_error(OutcomeUnknown(unknown))
+        self._add(position, code, payload, 0)
+
+    def _has_room(self, payload: bytes) -> bool:
+        """Reserve room for an outcome; return whether there is enough."""
+        if len(payload) <= _RESERVED:
+            return True
+        if len(payload) > self._room:
+            return False
+        self._room -= len(payload)
+        return True
+
+    def _add(self, position: int, error: str, payload: bytes, index: int) -> None:
+        self._outcomes[position] = ForwardedOutcome(error, payload, index)
+        self._missing -= 1
+        if not self._missing:
+            self.ended.callback(ProposeReply(tuple(filter(None, self._outcomes)), self._core.term, self._commit))
+
+
+class DuplicateFilter:
+    """Remembers which forwarded requests this node has accepted.
+
+    The reply to a second copy must say neither that the request was executed nor that it was not. This holds even if
+    the node has restarted since the first copy: the request's term shows whether there can have been one.
+
+    :param node_id: this node's id.
+    :param start: this node's term and vote when it started.
+    """
+
+    def __init__(self, node_id: int, start: HardState) -> None:
+        led = start.voted_for == node_id
+        self._before = start.term if led else start.term - 1
+        """The last term in which this node may have led before it started."""
+        self._seen: dict[int, _Seen] = {}
+        """By member. Copies of requests from a member's earlier runs are refused before they get here."""
+
+    def known(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> bool:
+        """Return whether a request was accepted before, or may have been.
+
+        A proposal that a later one has overtaken is treated the same way, to keep each member's proposals in order.
+        """
+        seen = self._seen.get(sender)
+        if request.term <= self._before:
+            return True
+        if seen is None or seen.run_id != run_id:
+            return False
+        overtaken = isinstance(request, ProposeRequest) and request.number < seen.proposed
+        return overtaken or request.number < seen.floor or request.number in seen.above
+
+    def is_early(self, sender: int, run_id: RunId, request: ProposeRequest) -> bool:
+        """Return whether an earlier request may still arrive and be accepted. The run counts as the latest from now."""
+        seen = self._of_run(sender, run_id)
+        missing = max(request.oldest, seen.floor, seen.proposed + 1)
+        while missing in seen.above:
+            missing += 1
+        return missing < request.number
+
+    def is_latest_run(self, sender: int, run_id: RunId) -> bool:
+        """Return whether no request of a later run of the sender has arrived."""
+        return self._seen[sender].run_id == run_id
+
+    def _of_run(self, sender: int, run_id: RunId) -> _Seen:
+        seen = self._seen.get(sender)
+        if seen is None or seen.run_id != run_id:
+            seen = self._seen[sender] = _Seen(run_id)
+        return seen
+
+    def take(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> None:
+        """Record that a request is accepted now."""
+        seen = self._of_run(sender, run_id)
+        seen.above.add(request.number)
+        if isinstance(request, ProposeRequest):
+            seen.proposed = request.number
+        floor = max(seen.floor, request.oldest)
+        if len(seen.above) > _WINDOW:
+            floor = max(floor, min(seen.above))
+        while floor in seen.above:
+            floor += 1
+        if floor > seen.floor:
+            seen.floor, seen.above = floor, {number for number in seen.above if number > floor}
+
+
+class _Seen:
+    """The requests of a member that count as accepted: all below ``floor``, and some above."""
+
+    __slots__ = ("above", "floor", "proposed", "run_id")
+
+    def __init__(self, run_id: RunId) -> None:
+        self.run_id = run_id
+        self.floor = 0
+        self.proposed = 0
+        """The number of the newest request with proposals."""
+        self.above: set[int] = set()

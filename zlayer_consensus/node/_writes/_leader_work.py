@@ -1,0 +1,209 @@
+"""The application's work that runs only while this node leads."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from inspect import CORO_RUNNING, getcoroutinestate
+from typing import Any, Generic, TypeVar, overload
+
+from twisted.internet.defer import CancelledError, Deferred, FirstError
+from twisted.internet.task import deferLater
+from twisted.python.failure import Failure
+
+from ..._encoding.raft_types import Command, Request, Response
+from ...errors import ConsensusError, NodeStopped, NotLeader, OutcomeUnknown
+from ...raft import RaftCore
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._execution._proposal import Proposal
+from .._state._applied import AppliedState
+
+_RESTART_SECONDS = 1.0
+"""How long work pauses after an exception."""
+_REFUSAL_SECONDS = 0.001
+"""How long a refusal takes. Without any delay, a loop that tries again would keep a manual clock from advancing."""
+_CLEANUP_SECONDS = 10.0
+"""How long cancelled work may take to end before that is reported."""
+
+
+_T = TypeVar("_T")
+
+
+class Leadership(Generic[Request, Response]):
+    """One term of this node as the leader. :meth:`ConsensusNode.while_leader` passes it to the work.
+
+    Only the node creates instances.
+
+    :ivar term: the term. No other node leads in it, and every later leader has a higher one, so it is a fencing token.
+        This holds only within one cluster id: a cluster that was restored may use a term again.
+    """
+
+    def __init__(self, term: int, node: NodeContext, propose: Callable[..., Deferred[Response]]) -> None:
+        self.term = term
+        self._node = node
+        self._propose = propose
+        self._proposals: dict[Proposal, None] = {}
+        self._refusal: ConsensusError | None = None
+        """Why nothing can be proposed any more; None until then."""
+
+    @overload
+    def propose(
+        self, command: Command[_T, Request], /, *, timeout: float | None = None, frees_space: bool = False
+    ) -> Deferred[_T]: ...
+    @overload
+    def propose(
+        self, command: Request, /, *, timeout: float | None = None, frees_space: bool = False
+    ) -> Deferred[Response]: ...
+
+    def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Deferred[Any]:
+        """Like :meth:`ConsensusNode.propose`, but append the command only at this node, and only in this term.
+
+        The command is never forwarded, and never waits for a leader. A failure arrives in a later turn of the reactor,
+        so a loop that tries again cannot block it.
+
+        :raises NotLeader: this call has done nothing: the term is over, even if this node leads again.
+        :raises TransferInProgress: this call has done nothing: leadership is being transferred.
+        :raises OutcomeUnknown: the command was appended, and the term or the timeout ended before it was applied.
+        """
+        if self._refusal is not None:
+            return self._fail_later(Failure(self._refusal.with_traceback(None)))
+        proposal = self._propose(command, timeout=timeout, forward=False, frees_space=frees_space)
+        if not isinstance(proposal, Proposal):
+            return proposal.addErrback(self._fail_later)
+        self._proposals[proposal] = None
+        return proposal.addBoth(self._settled, proposal)
+
+    def _fail_later(self, failure: Failure) -> Deferred[Any]:
+        # The host's clock, because the failure has to arrive even if the node has stopped.
+        return deferLater(self._node.clock.host, _REFUSAL_SECONDS, lambda: failure)
+
+    def _settled(self, result: Any, proposal: Proposal) -> Any:
+        del self._proposals[proposal]
+        return result
+
+    def _end(self, refusal: ConsensusError) -> None:
+        """End all proposals. A proposal that has ended is never appended, so none gets into a later term."""
+        self._refusal = refusal
+        unknown = OutcomeUnknown(f"the leader's work in term {self.term} ended before the command was applied")
+        for proposal in list(self._proposals):
+            if not proposal.called:
+                proposal.errback(unknown if proposal.term else refusal)
+
+
+class LeaderWork(Part):
+    """Starts one function of the application in each term in which this node leads, and cancels it afterwards.
+
+    :param name: names the work in the log and in ``failing_tasks``.
+    :param propose: ``ConsensusNode.propose``.
+    """
+
+    _core: RaftCore
+    _applied: AppliedState
+    _not_leader: Callable[[], NotLeader]
+
+    def __init__(
+        self,
+        node: NodeContext,
+        name: str,
+        work: Callable[[Leadership[Any, Any]], Awaitable[object]],
+        propose: Callable[..., Deferred[Any]],
+    ) -> None:
+        super().__init__(node)
+        self._name = name
+        self._work = work
+        self._propose = propose
+        self._tasks = node.lifecycle.background_tasks
+        self._leadership: Leadership[Any, Any] | None = None
+        self._coroutine: Coroutine[Any, Any, None] | None = None
+        """The work, until it has ended. That may be after the end of its term."""
+        self._running: Deferred[None] | None = None
+        self._overdue: Timer | None = None
+        self._stopped = False
+
+    def attach(self, core: RaftCore, applied: AppliedState, not_leader: Callable[[], NotLeader]) -> None:
+        """Connect the work to a running node, before the first :meth:`update`."""
+        self._core, self._applied, self._not_leader = core, applied, not_leader
+
+    def update(self) -> None:
+        """Start or cancel the work. Call this after entries were applied, and in the step that changes the role."""
+        core = self._core
+        if self._leadership is not None and not (core.leads and core.term == self._leadership.term):
+            self._cancel(self._not_leader())
+        if self._leadership is not None or self._coroutine is not None or self._stopped:
+            return
+        if core.leads and self._applied.term == core.term and self._lifecycle.running and not self._lifecycle.leaving:
+            self._leadership = Leadership(core.term, self._node, self._propose)
+            self._coroutine = self._run(self._leadership)
+            self._running = Deferred.fromCoroutine(self._coroutine)
+            _ = self._running.addBoth(self._ended)
+
+    async def _run(self, leadership: Leadership[Any, Any]) -> None:
+        while True:
+            try:
+                await self._work(leadership)
+                return
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # whatever the application raises
+                if not self._is_expected(error, leadership):
+                    self._tasks.failed_once(self._name, Failure())
+            if leadership is not self._leadership:
+                return
+            await self._lifecycle.sleep(_RESTART_SECONDS)
+
+    def _is_expected(self, error: BaseException, leadership: Leadership[Any, Any]) -> bool:
+        """Return whether the end of the leadership, or a transfer, explains an exception."""
+        while isinstance(error, FirstError) and error.subFailure.value is not None:  # from gatherResults
+            error = error.subFailure.value
+        lifecycle = self._lifecycle
+        leads = (
+            leadership is self._leadership
+            and self._core.takes_proposals
+            and lifecycle.running
+            and not lifecycle.leaving
+        )
+        # Work that waits in Deferred.fromFuture gets the cancellation of asyncio.
+        return not leads and isinstance(error, CancelledError | asyncio.CancelledError | ConsensusError)
+
+    def _cancel(self, refusal: ConsensusError) -> None:
+        leadership, self._leadership = self._leadership, None
+        coroutine = self._coroutine
+        if leadership is None:
+            return
+        leadership._end(refusal)
+        if coroutine is None or coroutine is not self._coroutine:
+            return  # it has ended
+        self._overdue = self._clock.callLater(_CLEANUP_SECONDS, self._report_overdue, leadership.term)
+        if getcoroutinestate(coroutine) == CORO_RUNNING:  # the work itself has stopped the node; a cancel would be lost
+            self._clock.host.callLater(0, self._interrupt)
+        else:
+            self._interrupt()
+
+    def _interrupt(self) -> None:
+        if self._running is not None:
+            self._running.cancel()
+
+    def _report_overdue(self, term: int) -> None:
+        problem = f"it has not ended since it was cancelled in term {term}; it must not ignore CancelledError"
+        self._tasks.report(self._name, problem)
+
+    def _ended(self, result: Failure | None) -> None:
+        self._coroutine = self._running = None
+        self._end_overdue()
+        if result is not None and not result.check(CancelledError):
+            self._tasks.failed_once(self._name, result)
+        self.update()
+
+    def _end_overdue(self) -> None:
+        overdue, self._overdue = self._overdue, None
+        if overdue is not None and overdue.active():
+            overdue.cancel()
+        elif overdue is not None:
+            self._tasks.forget(self._name)
+
+    def stop(self) -> None:
+        """Cancel the work, and never start it again."""
+        self._stopped = True
+        self._cancel(NodeStopped(self._lifecycle.cause) if self._lifecycle.over else NotLeader())
+        self._end_overdue()

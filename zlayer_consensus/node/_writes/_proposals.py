@@ -1,0 +1,162 @@
+"""The queue of new proposals. They leave it in batches: for the log at the leader, and for the leader elsewhere."""
+
+from __future__ import annotations
+
+from collections import deque
+
+from ...errors import NodeStopped, OutOfOrder, Overloaded, ProposalTooLarge
+from ...raft import EntryKind, NewEntry, RaftCore, Role
+from .._base._context import NodeContext, Part
+from .._base._deadlines import Deadlines
+from .._execution._processor import CommandProcessor
+from .._execution._proposal import Proposal, ProposalCounts
+from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
+from ._batch_timer import BatchTimer
+from ._forwarder import Forwarder
+
+
+class Proposals(Part):
+    """Accepts proposals within the node's limits, and passes them on in order.
+
+    :param processor: takes the proposals at the leader.
+    :param forwards: takes them at any other node.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        deadlines: Deadlines,
+        space: Space,
+        processor: CommandProcessor,
+        forwards: Forwarder,
+    ) -> None:
+        super().__init__(node)
+        self._core = core
+        self._deadlines = deadlines
+        self._space = space
+        self._processor = processor
+        self._forwards = forwards
+        self._queue: deque[Proposal] = deque()
+        self._timer = BatchTimer(node.clock, self._flush)
+        self._newest: Proposal | None = None
+        """The last proposal of the latest batch."""
+        self.counts = ProposalCounts()
+        self._arrived: dict[int, int] = {}
+        """By ordered session, the highest call that was passed to the processor in the term ``_arrived_in``."""
+        self._arrived_in = 0
+
+    def submit(self, entry: NewEntry, timeout: float | None) -> Proposal:
+        """Queue a proposal. The caller has checked the timeout and the command, and may still set its attributes.
+
+        :raises ConsensusError: if the proposal is refused at once.
+        """
+        self.check_limits(len(entry.payload))
+        seconds = timeout or self._config.effective_proposal_timeout
+        proposal = Proposal(entry, seconds, self._clock.seconds(), self.counts)
+        self._deadlines.add(proposal, timeout is None)
+        self.add(proposal)
+        return proposal
+
+    def check_limits(self, size: int, calls: int = 0, call_bytes: int = 0) -> None:
+        """Check that the node has room for another proposal of this size.
+
+        :param calls, call_bytes: the ordered calls that have not ended. Between two attempts they have no proposal.
+        :raises ProposalTooLarge, Overloaded: if it has not.
+        """
+        config, counts = self._config, self.counts
+        if size > config.max_proposal_bytes:
+            raise ProposalTooLarge(size, config.max_proposal_bytes)
+        if max(counts.pending, calls) >= config.max_pending_proposals:
+            raise Overloaded("proposals", config.max_pending_proposals)
+        if max(counts.pending_bytes, call_bytes) + size > self._space.most_pending:
+            raise Overloaded("proposal bytes", self._space.most_pending)
+
+    def add(self, proposal: Proposal) -> None:
+        """Queue a proposal whose limits and deadline the caller has seen to."""
+        if self._core.role is not Role.LEADER and proposal.entry.kind == EntryKind.COMMAND:
+            proposal.unchecked = True
+        self._queue.append(proposal)
+        self._timer.queued(len(self._queue) + self._forwards.queued, self.counts.pending)
+
+    def flush_soon(self) -> None:
+        """Pass the next batch on in the next reactor turn, without waiting for more proposals."""
+        self._timer.flush_within(0)
+
+    def _flush(self) -> None:
+        """Append or forward the next batch; further ones follow in later turns."""
+        if not self._lifecycle.running:
+            return
+        if self._core.takes_proposals:
+            self._queue.extendleft(reversed(self._forwards.take_back()))
+        else:
+            self._queue.extendleft(reversed(self._processor.take_back()))
+            self._arrived.clear()  # some of those calls are about to be refused for now
+        # Callers may do anything when they see a refusal, so they see it only after the batch has left.
+        refusal = self._space.refusal()
+        refused = [] if refusal is None else [(proposal, refusal) for proposal in self._take_all_but_freeing()]
+        if self._queue and self._space.holds_proposals_back:
+            self._timer.flush_within(SPACE_RETRY_SECONDS)
+        elif batch := self._take_batch():
+            self._pass_on(batch)
+        for proposal, error in refused:
+            proposal.fail(error)
+
+    def _take_all_but_freeing(self) -> list[Proposal]:
+        """Leave only the proposals in the queue that free space, and that a caller waits for; return the others."""
+        queued, self._queue, taken = self._queue, deque(), list[Proposal]()
+        for proposal in queued:
+            (self._queue if proposal.entry.frees and not proposal.called else taken).append(proposal)
+        return taken
+
+    def _take_batch(self) -> list[Proposal]:
+        batch: list[Proposal] = []
+        size, limits = 0, self._node.chunk_sizes
+        enough = min(limits.batch_bytes, RESERVE_BATCH_BYTES) if self._core.full_members else limits.batch_bytes
+        while self._queue and len(batch) < limits.batch_entries and size < enough:
+            proposal = self._queue.popleft()
+            if proposal.called:  # expired or cancelled
+                proposal.release()
+            else:
+                batch.append(proposal)
+                size += len(proposal.entry.payload)
+        if self._queue:
+            self.flush_soon()
+        return batch
+
+    def _pass_on(self, batch: list[Proposal]) -> None:
+        if self._newest is not None:
+            self._newest.on_release = None
+        self._newest = batch[-1]
+        self._newest.on_release = self._timer.batch_ended
+        self._timer.batch_started(self.counts.pending)
+        if not self._core.takes_proposals:
+            self._forwards.add(batch)
+            return
+        batch, early = self._in_order(batch)
+        self._processor.append(batch)
+        for proposal in early:
+            proposal.fail(OutOfOrder(proposal.entry.session, proposal.entry.sequence))
+
+    def _in_order(self, batch: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
+        """Separate the ordered calls whose predecessor has not arrived in this term. They would overtake it."""
+        if self._arrived_in != self._core.term:
+            self._arrived_in, self._arrived = self._core.term, {}
+        arrived, accepted, early = self._arrived, list[Proposal](), list[Proposal]()
+        for proposal in batch:
+            if proposal.previous is not None:
+                _, _, session, sequence, _ = proposal.entry
+                highest = arrived.get(session, 0)
+                if proposal.previous > highest:
+                    early.append(proposal)
+                    continue
+                if sequence > highest:
+                    arrived[session] = sequence
+            accepted.append(proposal)
+        return accepted, early
+
+    def stop(self) -> None:
+        """Fail the queued proposals, which have done nothing."""
+        self._queue.extendleft(reversed(self._processor.take_back()))
+        while self._queue:
+            self._queue.popleft().fail(NodeStopped(self._lifecycle.cause))

@@ -1,0 +1,1 @@
+"""What every part of a run uses: the time, the trace and the context."""

@@ -1,0 +1,1 @@
+"""The invariants, and the observers of logs and states that feed them."""

@@ -1,0 +1,1 @@
+"""The simulated clients, and the checks of the responses that they get."""

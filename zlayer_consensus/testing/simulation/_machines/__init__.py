@@ -1,0 +1,1 @@
+"""The simulated machines, and what is observed between them."""

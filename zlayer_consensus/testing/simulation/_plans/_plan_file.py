@@ -1,0 +1,115 @@
+"""Converts plans to and from JSON, to save a failure, and to readable text."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import attrs
+from cattrs import Converter, transform_error
+from cattrs.v import format_exception
+
+from ...._config.consensus import ConsensusConfig
+from ._plan import Plan
+
+_FORMAT = 1
+
+
+class PlanFileError(ValueError):
+    """A text or a file is not a valid plan."""
+
+
+def dump_plan(plan: Plan, *, reason: str = "") -> str:
+    """Return a plan as JSON.
+
+    :param reason: a note in the file that says why the plan is kept.
+    """
+    data = {"format": _FORMAT, "reason": reason, **attrs.asdict(plan)}
+    return json.dumps(data, indent=1, ensure_ascii=False) + "\n"
+
+
+def load_plan(text: str) -> Plan:
+    """Read a plan from JSON.
+
+    :raises PlanFileError: if the text is not a plan of this version of the simulator.
+    """
+    try:
+        data = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise PlanFileError(f"not JSON: {error}") from None
+    if not isinstance(data, dict) or data.pop("format", None) != _FORMAT:
+        raise PlanFileError(f"not a plan of format {_FORMAT}")
+    data.pop("reason", None)
+    try:
+        return _converter().structure(data, Plan)
+    except Exception as error:  # cattrs passes on whatever a validator of the settings raises
+        problems = transform_error(error, format_exception=_problem)
+        raise PlanFileError(f"not a plan: {'; '.join(problems)}") from error
+
+
+def read_plan(path: str | Path) -> Plan:
+    """Read a plan from a file.
+
+    :raises OSError: if the file cannot be read.
+    :raises PlanFileError: as for :func:`load_plan`, with the name of the file.
+    """
+    try:
+        return load_plan(Path(path).read_text(encoding="utf-8"))
+    except (PlanFileError, UnicodeDecodeError) as error:
+        raise PlanFileError(f"{path}: {error}") from error
+
+
+def describe(plan: Plan) -> list[str]:
+    """Return a plan as readable lines: its settings where they are not the default, and its faults."""
+    knobs = {name: value for name, value in attrs.asdict(plan.knobs, recurse=False).items() if name != "config"}
+    usual = attrs.asdict(ConsensusConfig())
+    unusual = {name: value for name, value in attrs.asdict(plan.knobs.config).items() if value != usual[name]}
+    lines = [f"plan of seed {plan.seed}: {plan.knobs.voters} voters, {len(plan.faults)} faults"]
+    lines += _wrapped("knobs", knobs) + _wrapped("configuration", unusual)
+    for fault in plan.faults:
+        rest = {name: value for name, value in attrs.asdict(fault).items() if name not in ("at", "kind", "seed")}
+        lines.append(f"  {fault.at:10.6f}  {fault.kind}" + (f" {_pairs(rest)}" if any(rest.values()) else ""))
+    return lines
+
+
+def _wrapped(title: str, values: dict[str, Any], width: int = 110) -> list[str]:
+    lines = [f"  {title}:"]
+    for name, value in values.items():
+        part = f" {name}={_short(value)}"
+        if len(lines[-1]) + len(part) > width:
+            lines.append("   ")
+        lines[-1] += part
+    return lines
+
+
+def _pairs(values: dict[str, Any]) -> str:
+    return " ".join(f"{name}={_short(value)}" for name, value in values.items())
+
+
+def _short(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:.6g}"
+    if isinstance(value, tuple):
+        return "(" + ", ".join(map(_short, value)) + ")"
+    return str(value)
+
+
+def _converter() -> Converter:
+    converter = Converter(forbid_extra_keys=True)
+    # cattrs would convert any value to a number or a string; a plan with a wrong value must be refused.
+    for kind in (int, float, str, bool):
+        converter.register_structure_hook(kind, _strict)
+    return converter
+
+
+def _strict(value: Any, kind: type) -> Any:
+    allowed: tuple[type, ...] = (int, float) if kind is float else (kind,)
+    if not isinstance(value, allowed) or (isinstance(value, bool) and kind is not bool):
+        raise PlanFileError(f"{value!r} is not of type {kind.__name__}")
+    return value
+
+
+def _problem(error: BaseException, kind: type | None) -> str:
+    """Describe one error. cattrs would replace the message of a ``ValueError``, which says what is wrong."""
+    return str(error) if isinstance(error, ValueError) else format_exception(error, kind)
