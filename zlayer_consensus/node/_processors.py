@@ -16,7 +16,7 @@ from ._base._context import NodeContext
 from ._classes._interfaces import IEvaluatingMachine
 from ._classes._processor import EvaluatingProcessor, class_declaration
 from ._execution._processor import CommandProcessor
-from ._parts import Parts
+from ._processor_parts import ProcessorParts
 from ._state_machine._processor import StateMachineProcessor
 from ._state_machine._replay_check import newest_recorded_digest
 from ._state_machine._versions import VersionedDeclaration
@@ -37,10 +37,10 @@ def give_threads(machine: IStateMachine, clock: IReactorTime) -> None:
 
 async def choose_processor(
     node: NodeContext, application: Application, machine: IStateMachine, log_store: ILogStore, start: RecoveredState
-) -> tuple[Callable[[Parts], CommandProcessor], RecoveredState]:
+) -> tuple[Callable[[ProcessorParts], CommandProcessor], RecoveredState]:
     """Return the function that makes the processor, and the state from which the core starts."""
     if IEvaluatingMachine.providedBy(machine):
-        return partial(EvaluatingProcessor, node, application.types), start
+        return partial(EvaluatingProcessor, node), start
     expected = None
     if node.config.digest_interval and (kind := node.declaration.digest_kind):
         expected = await newest_recorded_digest(log_store, kind, start.last_applied, start.last.index)

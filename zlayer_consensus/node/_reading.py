@@ -95,7 +95,7 @@ class Reading:
     def next_encoded(self, query: Query[Any], key: Hashable, known: bytes, is_remote: bool) -> Deferred[LiveResult]:
         """Wait until a query has another result in this node's own state; see :meth:`LiveQueries.wait`."""
         parts = self._running()
-        return parts.live.wait(key, parts.processor.method_of(query), partial(self._evaluate, query), known, is_remote)
+        return parts.live.wait(key, self._types.method_of(query), partial(self._evaluate, query), known, is_remote)
 
     def _evaluate(self, query: Query[Any], reads: ReadSet) -> Deferred[bytes]:
         return self.ask(query, None, stale=True, forward=None, encoded=True, reads=reads)

@@ -211,8 +211,8 @@ class Serving:
         :meta private:
         """
         parts = self._runtime.running()
-        parts.processor.refused_as_unknown(method)
-        return None if parts.processor.is_final() else parts.book.not_leader()
+        parts.processor.release.refused_as_unknown(method)
+        return None if parts.processor.release.is_final() else parts.book.not_leader()
 
     def add_check(self, check: Check) -> None:
         """Include the problems that a function finds in the node's status and log. The daemon adds its own so.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -32,9 +33,11 @@ class Declaration:
     """The library that computes the state, if its versions may give different results."""
     digest_kind = ""
     """Empty if the state has no digest."""
+    explain: Callable[[bytes, bytes], str] | None = None
+    """Names the parts of the state in which two digests differ."""
 
     def __init__(self, application: Application, shapes: dict[str, Any]) -> None:
-        self.name = application.name
+        self.name, self.types = application.name, application.types
         self.levels = FeatureLevels(TOOLKIT_LEVEL, application.version)
         self.schema = cbor.dumps({"name": self.name, **shapes}, canonical=True)
         """The name, and the shapes of the declared types, as the log records them."""

@@ -10,7 +10,6 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
 from ..._encoding.method_calls import method_in
-from ..._encoding.raft_types import RaftTypes
 from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python, last_resort
 from ...raft import Entry, EntryKind
 from ...status import Status
@@ -20,7 +19,7 @@ from .._base._context import NodeContext, Part
 from .._base._problems import Found
 from .._execution._processor import Outcome
 from .._execution._replies import KeptReply, SharedReplies, open_reply
-from .._parts import Parts
+from .._processor_parts import ProcessorParts
 from ._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
 from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
@@ -58,16 +57,15 @@ class ChangeApplier(Part):
     def __init__(
         self,
         node: NodeContext,
-        parts: Parts,
+        parts: ProcessorParts,
         machine: IEvaluatingMachine,
-        types: RaftTypes,
         voided: Callable[[], object],
         unfit: Callable[[str], object],
     ) -> None:
         super().__init__(node)
-        self._state, self._book, self._counts = parts.applied, parts.book, parts.counts
+        self._state, self._not_leader, self._counts = parts.applied, parts.not_leader, parts.counts
         self._machine = machine
-        self._types = types
+        self._types = node.declaration.types
         self._subscribers = parts.observers.subscribers
         self._voided = voided
         self._unfit = unfit
@@ -132,7 +130,7 @@ class ChangeApplier(Part):
             is_part = evaluated.kind in MIGRATION_KINDS
             if is_part and steps:
                 break
-            is_valid = evaluated.kind != EvaluatedKind.REPETITION and evaluated.builds_on == checksum  # rule 7
+            is_valid = evaluated.kind != EvaluatedKind.REPETITION and evaluated.builds_on == checksum
             if is_valid:
                 checksum = next_checksum(payload)
                 if own := self._join(evaluated) if is_part else evaluated.changes:
@@ -174,12 +172,12 @@ class ChangeApplier(Part):
             [(session, sequence, call, _)] = calls
             known = sessions.look_up(session, sequence, elapsed_ms, call)
             # It can still be new to its session, if the call that it repeats has done nothing.
-            return KeptReply(known) if isinstance(known, bytes) else known or self._book.not_leader(), ()
+            return KeptReply(known) if isinstance(known, bytes) else known or self._not_leader(), ()
         if checksum is None:
             text = f"has skipped entry {entry.index}, which the leader had evaluated on another state"
             self._problems.report(Found(VOID_ENTRY, text), _VOID_SECONDS)
             self._voided()
-            return self._book.not_leader(), ()
+            return self._not_leader(), ()
         sessions.checksum = checksum
         if kind in MIGRATION_KINDS:
             is_takeover = kind == EvaluatedKind.LAST_PART and evaluated.call != VERDICT

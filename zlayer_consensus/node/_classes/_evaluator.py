@@ -9,7 +9,6 @@ from traceback import FrameSummary
 from typing import Final, NamedTuple
 
 from ..._encoding.method_calls import OWN_PREFIX, method_in
-from ..._encoding.raft_types import RaftTypes
 from ...errors import ConsensusError, ConversionError, DomainError, InvalidMessage, UnknownCall
 from ...raft import NO_LOG, ORDERED_LEVEL, LogId, NewEntry
 from ...storage import ApplyContext
@@ -19,7 +18,7 @@ from .._execution._method_counts import SLOW_SECONDS
 from .._execution._proposal import Proposal
 from .._execution._replies import describe
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
-from .._parts import Parts
+from .._processor_parts import ProcessorParts
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._backlog import Backlog
@@ -49,15 +48,15 @@ class Evaluator(Part):
     """Takes the commands that ``Proposals`` would append, and passes them on to ``AppendedProposals``."""
 
     def __init__(
-        self, node: NodeContext, parts: Parts, machine: IEvaluatingMachine, types: RaftTypes, releases: Releases
+        self, node: NodeContext, parts: ProcessorParts, machine: IEvaluatingMachine, releases: Releases
     ) -> None:
         super().__init__(node)
         self._core, self._state, self._space = parts.core, parts.applied, parts.space
         self._appended, self._command_check, self._counts = parts.appended, parts.command_check, parts.counts
         self._machine = machine
-        self._types = types
+        self._types = node.declaration.types
         self._releases = releases
-        self._give_back = lambda: parts.proposals.flush_soon()
+        self._give_back = parts.flush_proposals
         self._runner = Runner(node, "commands")
         self._timer = Timer(node.clock, self._next)
         self._backlog = Backlog(node, self._unfinished, self._is_new)

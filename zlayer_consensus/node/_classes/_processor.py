@@ -9,9 +9,8 @@ from typing import Any
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..._encoding.raft_types import RaftTypes
 from ..._encoding.refusals import parts_of
-from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError, for_python
+from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError
 from ...raft import Entry, EntryKind
 from .._application._application import Application
 from .._application._declaration import Declaration
@@ -21,7 +20,7 @@ from .._execution._proposal import Proposal
 from .._execution._queries import QueryCall
 from .._execution._runner import time_limit_error
 from .._execution._timers import Timers
-from .._parts import Parts
+from .._processor_parts import ProcessorParts
 from ._applying import ChangeApplier
 from ._evaluator import Evaluator
 from ._interfaces import IEvaluatingMachine, PausingQuery
@@ -35,23 +34,24 @@ def class_declaration(application: Application, machine: IEvaluatingMachine) -> 
     constant = {"request": [["raw"]], "response": application.types.response_shape, "state": None, "timers": True}
     declaration = Declaration(application, constant | {"evaluated": machine.state_kind})
     declaration.library, declaration.digest_kind = machine.library, machine.digest_kind
+    declaration.explain = machine.explain
     return declaration
 
 
 class EvaluatingProcessor(CommandProcessor):
     """See :class:`CommandProcessor`. The leader checks a call only just before it evaluates it."""
 
-    def __init__(self, node: NodeContext, types: RaftTypes, parts: Parts) -> None:
+    def __init__(self, node: NodeContext, parts: ProcessorParts) -> None:
         super().__init__(node)
         core, driver, state, counts = parts.core, parts.driver, parts.applied, parts.counts
-        self._core, self._state, self._types, self._counts = core, state, types, counts
+        self._core, self._state, self._types, self._counts = core, state, node.declaration.types, counts
         self._machine = machine = IEvaluatingMachine(state.machine)
         self._appended, self._pauses = parts.appended, parts.pauses
         self._cannot_apply = False
         machine.use_label(node.config.release_label)
-        self._releases = releases = Releases(node, parts, machine, changed=lambda: self.evaluator.update())
-        self.evaluator: Evaluator = Evaluator(node, parts, machine, types, releases)
-        self.applier = ChangeApplier(node, parts, machine, types, self.evaluator.forget, self._stop_applying)
+        self.release: Releases = Releases(node, parts, machine, changed=lambda: self.evaluator.update())
+        self.evaluator: Evaluator = Evaluator(node, parts, machine, self.release)
+        self.applier = ChangeApplier(node, parts, machine, self.evaluator.forget, self._stop_applying)
         self.timers = Timers(
             node,
             core,
@@ -61,7 +61,7 @@ class EvaluatingProcessor(CommandProcessor):
             evaluate=self.evaluator.timers_due,
             needs_time=machine.waits_for_cluster_time,
         )
-        self.tasks = Tasks(node, core, state, machine, releases, lambda *new: parts.proposals.submit(*new))
+        self.tasks = Tasks(node, core, state, machine, self.release, parts.submit)
         self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts)
 
     # Commands
@@ -77,10 +77,6 @@ class EvaluatingProcessor(CommandProcessor):
         """Return the commands that wait for the worker, or are in its batch."""
         return self.evaluator.take_back()
 
-    def own_error(self, error: DomainError) -> ConsensusError:
-        """Return the class's own refusal, or ``CallFailed``."""
-        return for_python(self._types.own_refusal(error))
-
     def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
         """Apply the changes of a batch of commands, or one other entry."""
         return self.applier.apply(entries, first)
@@ -88,13 +84,9 @@ class EvaluatingProcessor(CommandProcessor):
     def _stop_applying(self, reason: str) -> None:
         self._cannot_apply = True
         _ = self._pauses.pause()  # until the next start
-        self._releases.fail(reason)
+        self.release.fail(reason)
 
     # Reads
-
-    def may_read(self) -> bool:
-        """Return whether the state records this member's release and its migrations (rule 9)."""
-        return self._releases.may_read()
 
     def read(self, function: Callable[[Any], Any]) -> Any:
         """Call a function with an instance of the class; return a copy of its result."""
@@ -135,14 +127,6 @@ class EvaluatingProcessor(CommandProcessor):
         self._machine.report_writes(written)
         return True
 
-    def method_of(self, query: Any) -> str:
-        """Return the name of the method."""
-        return str(query.name)
-
-    def has_leading_code(self) -> bool:
-        """Return whether this member's release leads."""
-        return self._releases.is_leading
-
     # Snapshots and digests
 
     def snapshot(self, paused: Callable[[float], object]) -> Iterator[Any]:
@@ -163,51 +147,27 @@ class EvaluatingProcessor(CommandProcessor):
         """Ask the machine."""
         return self._machine.state_digest()
 
-    def explain(self, one: bytes, other: bytes) -> str:
-        """Ask the machine."""
-        return self._machine.explain(one, other)
-
     # The status, and the node's life
-
-    def why_not_ready(self) -> str:
-        """Return why the methods of this member's release do not all work yet."""
-        return self._releases.why_not_ready()
-
-    def is_final(self) -> bool:
-        """Return whether this member leads, and its release runs the commands."""
-        return self._core.leads and self._releases.may_run_commands
-
-    def refused_as_unknown(self, method: str) -> None:
-        """Count the call against a release on probation."""
-        self._releases.probation.unknown(method)
 
     def status(self) -> dict[str, Any]:
         """Return the release, the tasks, and the number of timers and the size of a state that can be read."""
         timers, size = self._machine.measure() if self._state.readable and self._lifecycle.running else (None, None)
-        release, tasks = self._releases.status(), self.tasks.metrics()
+        release, tasks = self.release.status(), self.tasks.metrics()
         return {"release": release, "tasks": tasks, "pending_timers": timers, "state_bytes": size}
-
-    def start(self) -> None:
-        """Start to compare the releases."""
-        self._releases.start()
 
     def update(self) -> None:
         """Check the releases, and for commands, timers and tasks that wait."""
-        self._releases.update()
+        self.release.update()
         self.evaluator.update()
         super().update()
         self.tasks.update()
-
-    def member_restarted(self, node_id: int) -> None:
-        """Ask for its release."""
-        self._releases.restarted(node_id)
 
     async def leave(self) -> None:
         """Let the tasks end, or the successor would start them again. Then an older release will do as that."""
         await self.tasks.finish()
         if self._core.leads:
             await self._lifecycle.sleep(0)  # the node counts as leaving only when this has first waited
-            self._releases.rank_voters()
+            self.release.rank_voters()
 
     def stop(self) -> None:
         """Interrupt the methods that run."""

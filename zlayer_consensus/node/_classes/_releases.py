@@ -20,8 +20,9 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import Found
 from .._execution._method_counts import traceback_of
+from .._execution._processor import OwnRelease
 from .._execution._replies import describe
-from .._parts import Parts
+from .._processor_parts import ProcessorParts
 from ._interfaces import IEvaluatingMachine
 from ._probation import Probation
 from ._problems import DATABASE_DAMAGED, MIGRATION_AWAITED, RELEASE_FAILED, SLOW_MIGRATION, UNFIT
@@ -40,20 +41,20 @@ _NO_EVENTS: Final = (1 << 62) - 1
 _MAX_ERROR_TEXT: Final = 600
 
 
-class Releases(Part):
+class Releases(Part, OwnRelease):
     """Compares this member's release with the state, and at the leader with those of the other voters.
 
     :param changed: called when :attr:`has_work`, :attr:`may_run_commands` or :attr:`refusal` may have changed.
     """
 
     def __init__(
-        self, node: NodeContext, parts: Parts, machine: IEvaluatingMachine, changed: Callable[[], object]
+        self, node: NodeContext, parts: ProcessorParts, machine: IEvaluatingMachine, changed: Callable[[], object]
     ) -> None:
         super().__init__(node)
         self._core, self._driver, self._state, self._space = parts.core, parts.driver, parts.applied, parts.space
         self._machine = machine
-        self._ask = parts.status.ask
-        self._has_passed_barrier: Callable[[float], bool] = lambda since: parts.readiness.has_passed_barrier(since)
+        self._ask = parts.ask_status
+        self._has_passed_barrier = parts.has_passed_barrier
         self._changed = changed
         self.probation = Probation(node, parts.core, machine, parts.counts, changed)
         self._timer = Timer(node.clock, self._poll)
@@ -112,7 +113,7 @@ class Releases(Part):
         )
 
     def may_read(self) -> bool:
-        """Return whether code of the application may read the state now (rule 9).
+        """Return whether code of the application may read the state now: that has to record its migrations.
 
         :raises MemberUnfit: if waiting would not help.
         """
@@ -162,6 +163,14 @@ class Releases(Part):
     def refusal(self) -> MemberUnfit | None:
         """The error for commands if this leader is unfit, and nobody can take its place."""
         return MemberUnfit(self._me.node_id, unfit) if self._stays() and (unfit := self._own().unfit) else None
+
+    def is_final(self) -> bool:
+        """Return whether this member leads, and its release runs the commands."""
+        return self._core.leads and self.may_run_commands
+
+    def refused_as_unknown(self, method: str) -> None:
+        """Count the call against a release on probation."""
+        self.probation.unknown(method)
 
     def _stays(self) -> bool:
         return self._core.leads and self._stays_in == (self._core.term, self._own().failure)

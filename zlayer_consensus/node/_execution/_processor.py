@@ -12,7 +12,6 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 
 from ..._encoding.typed import Codec
-from ...errors import ConsensusError, DomainError
 from ...raft import Entry, NewEntry
 from .._application._state_changes import Change
 from .._base._context import Part
@@ -41,9 +40,43 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
 
 
+class OwnRelease:
+    """How this member's code relates to the code that runs the commands.
+
+    Every member of a state machine runs them itself, so these results are constant. Those of a class are not.
+    """
+
+    @property
+    def is_leading(self) -> bool:
+        """Whether the commands are run by the code that this member has."""
+        return True
+
+    def may_read(self) -> bool:
+        """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
+        return True
+
+    def why_not_ready(self) -> str:
+        """Return why the application does not work at this node yet, or an empty string. Anybody may read it."""
+        return ""
+
+    def is_final(self) -> bool:
+        """Return whether a call that this member's code does not know is unknown to the whole cluster."""
+        return True
+
+    def refused_as_unknown(self, method: str) -> None:
+        """Note that a client's call was not even proposed, because this member cannot decode it."""
+
+    def start(self) -> None:
+        """Start to compare this member's code with that of the others."""
+
+    def restarted(self, node_id: int) -> None:
+        """Note that another member has started again, perhaps with other code."""
+
+
 class CommandProcessor(Part, ABC):
     """Executes the commands, queries and timers of an application. All methods are called on the reactor's thread."""
 
+    release = OwnRelease()
     timers: Timers | None = None
     """Appends the entries for timers, if the application can have any."""
 
@@ -80,6 +113,19 @@ class CommandProcessor(Part, ABC):
     def digest(self) -> object:
         """Return the digest of the present state, as ``IStateDigest.state_digest`` does."""
 
+    @abstractmethod
+    def why_no_snapshot(self) -> str:
+        """Return why the state does not correspond to the applied index, or an empty string."""
+
+    @abstractmethod
+    def restored(self) -> None:
+        """Note that a leader's snapshot has replaced the state."""
+
+    def update(self) -> None:
+        """Start or end the leader's work. Called after entries were applied, and after a change of the role."""
+        if self.timers is not None:
+            self.timers.update()
+
     # The other methods are optional.
 
     def check(self, command: Any, entry: NewEntry) -> None:
@@ -89,14 +135,6 @@ class CommandProcessor(Part, ABC):
         """Remove and return the proposals that were not passed on. None of them has done anything."""
         return ()
 
-    def own_error(self, error: DomainError) -> ConsensusError:
-        """Return the refusal of a command as the node's own program gets it."""
-        return error
-
-    def may_read(self) -> bool:
-        """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
-        return True
-
     def report_writes(self, written: set[int] | None) -> bool:
         """Add the parts of the state that each write changes to a set, as soon as it is visible. None ends that.
 
@@ -104,50 +142,9 @@ class CommandProcessor(Part, ABC):
         """
         return False
 
-    def method_of(self, query: Any) -> str:
-        """Return the name under which a query is counted."""
-        return type(query).__qualname__
-
-    def has_leading_code(self) -> bool:
-        """Return whether the commands are run by the code that this member has."""
-        return True
-
-    def why_no_snapshot(self) -> str:
-        """Return why the state does not correspond to the applied index, or an empty string."""
-        return ""
-
-    def explain(self, one: bytes, other: bytes) -> str:
-        """Name the parts of the state in which two digests differ; an empty string if that is not known."""
-        return ""
-
-    def why_not_ready(self) -> str:
-        """Return why the application does not work at this node yet, or an empty string. Anybody may read it."""
-        return ""
-
-    def is_final(self) -> bool:
-        """Return whether a call that this member's code does not know is unknown to the whole cluster."""
-        return True
-
-    def refused_as_unknown(self, method: str) -> None:
-        """Note that a client's call was not even proposed, because this member cannot decode it."""
-
     def status(self) -> dict[str, Any]:
         """Return the fields of ``Status`` that only this kind of application has."""
         return {}
-
-    def start(self) -> None:
-        """Start the regular checks."""
-
-    def update(self) -> None:
-        """Start or end the leader's work. Called after entries were applied, and after a change of the role."""
-        if self.timers is not None:
-            self.timers.update()
-
-    def restored(self) -> None:
-        """Note that a leader's snapshot has replaced the state."""
-
-    def member_restarted(self, node_id: int) -> None:
-        """Note that another member has started again, perhaps with other code."""
 
     async def leave(self) -> None:
         """Prepare a clean stop, within a few seconds. Leadership is handed over afterwards."""

@@ -97,7 +97,7 @@ class LiveQueries(Part):
         self._budget = node.budget
         self._state = state
         self._reads = reads
-        self._processor = processor
+        self._processor, self._release = processor, processor.release
         self._counts = counts
         self._not_leader = not_leader
         self._queries: dict[Hashable, _Query] = {}
@@ -131,7 +131,7 @@ class LiveQueries(Part):
 
         :raises MemberUnfit, NotLeader: if so.
         """
-        if not (self._processor.may_read() and self._processor.has_leading_code()):
+        if not (self._release.may_read() and self._release.is_leading):
             raise self._not_leader()
 
     def wait(
@@ -265,7 +265,7 @@ class LiveQueries(Part):
         self._meanwhile[query], outcome = set(), None
         try:
             waiters, outcome = await self._evaluate(query)
-            if not self._processor.has_leading_code():
+            if not self._release.is_leading:
                 await self._deliver([each for each in query.waiters if each.is_remote], Failure(self._not_leader()))
             if outcome is not None:
                 await self._deliver(waiters, outcome)

@@ -97,7 +97,7 @@ class Reads(Part):
         """
         if self._state.readable and action is None:
             return succeed(self._state.index)
-        if self._state.readable and action is not None and self._processor.may_read():
+        if self._state.readable and action is not None and self._processor.release.may_read():
             return execute(action)
         read = self._begin(action, timeout, False)
         token: Deferred[int] = Deferred()
@@ -176,7 +176,7 @@ class Reads(Part):
     def _without_held(self, batch: list[Read]) -> list[Read]:
         """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
         try:
-            if self._processor.may_read():
+            if self._processor.release.may_read():
                 return batch
             self._held += [read for read in batch if read.action is not None]
             self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
@@ -198,7 +198,7 @@ class Reads(Part):
 
         :raises NotLeader, MemberUnfit: if the application may not read the state.
         """
-        if not self._processor.may_read():
+        if not self._processor.release.may_read():
             raise self._book.not_leader()
         result: T = self._processor.read(read)
         return result

@@ -44,7 +44,7 @@ _HASHING, _COMPARING = "hashing the state", "comparing digests"
 class Digests(Part):
     """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'.
 
-    :param digest, explain: those of the processor.
+    :param digest: that of the processor.
     """
 
     def __init__(
@@ -55,7 +55,6 @@ class Digests(Part):
         peers: Peers,
         state: AppliedState,
         digest: Callable[[], object],
-        explain: Callable[[bytes, bytes], str],
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -63,7 +62,6 @@ class Digests(Part):
         self._peers = peers
         self._state = state
         self._digest_of_state = digest
-        self._explain = explain
         self._tasks = node.lifecycle.background_tasks
         self._kind = node.declaration.digest_kind
         self._enabled = bool(self._kind and node.config.digest_interval)
@@ -271,7 +269,7 @@ class Digests(Part):
 
     def _difference(self, reports: dict[int, DigestReply]) -> str:
         names = {node_id: member.name for node_id, member in self._core.membership.members.items()}
-        return describe_difference(self._me.node_id, reports, names, self._explain)
+        return describe_difference(self._me.node_id, reports, names, self._node.declaration.explain)
 
     def _is_urgent(self) -> bool:
         """Return whether a rise of the feature levels waits for a comparison."""

@@ -23,7 +23,7 @@ from .._execution._proposal import Proposal
 from .._execution._queries import QueryCall
 from .._execution._replies import describe
 from .._execution._timers import Timers
-from .._parts import Parts
+from .._processor_parts import ProcessorParts
 from .._state._digest_comparison import RecordedDigest
 from ._applying import MachineApplier
 from ._conversions import Conversions
@@ -40,7 +40,7 @@ class StateMachineProcessor(CommandProcessor):
     """
 
     def __init__(
-        self, node: NodeContext, application: Application, expected: RecordedDigest | None, parts: Parts
+        self, node: NodeContext, application: Application, expected: RecordedDigest | None, parts: ProcessorParts
     ) -> None:
         super().__init__(node)
         assert isinstance(node.declaration, VersionedDeclaration)
@@ -53,11 +53,9 @@ class StateMachineProcessor(CommandProcessor):
         self._types, self._query = application.types, application.query
         self._appended, self._command_check = parts.appended, parts.command_check
         self._counts, self._pauses, self._slow = parts.counts, parts.pauses, node.slow_functions
-        conversions = Conversions(node, parts.digests, parts.store, start_snapshot=lambda: parts.snapshots.start())
+        conversions = Conversions(node, parts.digests, parts.store, parts.start_snapshot)
         self.applier = MachineApplier(node, state, self._types, parts.observers, conversions.version_rose)
-        self._replay_check = ReplayCheck(
-            node, state, expected, parts.digests, parts.pauses, released=lambda: parts.applier.released()
-        )
+        self._replay_check = ReplayCheck(node, state, expected, parts.digests, parts.pauses, parts.state_released)
         if IStateTimers.providedBy(machine):
             self.timers = Timers(node, parts.core, parts.driver, state, self._next_timer)
 

@@ -32,7 +32,6 @@ from ...raft import ORDERED_LEVEL, EntryKind, NewEntry, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
-from .._execution._processor import CommandProcessor
 from .._execution._proposal import Applied, Proposal
 from .._state._sessions import ORDERED_WINDOW, SessionSettings
 from ._proposals import Proposals
@@ -102,14 +101,11 @@ class OrderedCalls(Part):
     Until all members know ordered sessions, it uses one with a window. That gives no order.
     """
 
-    def __init__(
-        self, node: NodeContext, core: RaftCore, deadlines: Deadlines, proposals: Proposals, processor: CommandProcessor
-    ) -> None:
+    def __init__(self, node: NodeContext, core: RaftCore, deadlines: Deadlines, proposals: Proposals) -> None:
         super().__init__(node)
         self._core = core
         self._deadlines = deadlines
         self._proposals = proposals
-        self._processor = processor
         self.count = self._bytes = 0
         """The calls that have not ended, and their size."""
         # A call is in at most one of these three. One that was sent without a session is in none.
@@ -383,7 +379,7 @@ class OrderedCalls(Part):
         elif isinstance(error, DeadlineExceeded):  # the leader knows only the time that was left for the last attempt
             error = DeadlineExceeded(error.operation, call.timeout)
         if isinstance(error, DomainError):
-            error = self._processor.own_error(error)
+            error = self._node.declaration.types.own_error(error)
         else:
             self._proposals.counts.failed += 1
         following = self._open.get(call.number + 1) if call.number else None

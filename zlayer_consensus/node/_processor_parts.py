@@ -1,0 +1,49 @@
+"""What a processor may use of its node."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import attrs
+from twisted.internet.defer import Deferred
+
+from ..errors import NotLeader
+from ..raft import NewEntry, RaftCore
+from ..storage import IStateMachineStore
+from ._base._deadlines import Deadlines
+from ._base._observers import Observers
+from ._driver import Driver
+from ._execution._command_check import CommandCheck
+from ._execution._method_counts import MethodCounts
+from ._execution._proposal import Proposal
+from ._state._applied import AppliedState
+from ._state._digests import Digests
+from ._state._pauses import Pauses
+from ._state._space import Space
+from ._writes._appended import AppendedProposals
+
+
+@attrs.frozen(kw_only=True, eq=False)
+class ProcessorParts:
+    """Parts that are made before the processor, and functions that call others. Its constructor must call none."""
+
+    core: RaftCore
+    driver: Driver
+    store: IStateMachineStore
+    applied: AppliedState
+    space: Space
+    pauses: Pauses
+    digests: Digests
+    deadlines: Deadlines
+    appended: AppendedProposals
+    command_check: CommandCheck
+    counts: MethodCounts
+    observers: Observers
+    not_leader: Callable[[], NotLeader]
+    ask_status: Callable[[int, int, float], Deferred[Any]]
+    submit: Callable[[NewEntry, float | None], Proposal]
+    flush_proposals: Callable[[], object]
+    start_snapshot: Callable[[], Any]
+    state_released: Callable[[], object]
+    has_passed_barrier: Callable[[float], bool]
