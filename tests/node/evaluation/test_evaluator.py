@@ -324,7 +324,7 @@ class FieldsTests(EvaluatorTestCase):
     def test_entry_that_builds_on_another_state_is_void_at_every_member_with_an_alarm(self) -> None:
         self.propose(Methods.add())
         processor: Any = parts(self.leader).processor
-        processor.evaluator._checksum += 1
+        processor.evaluator.draft.checksum += 1
         self.cluster.error(self.leader.propose(Methods.add(50), retry=False), zc.NotLeader)
         self.assertEqual(self.propose(Methods.add()), 2)
         for node in self.cluster.nodes.values():

@@ -1,4 +1,4 @@
 """The processor for classes: the leader evaluates each command, and the log carries its changes.
 
-``docs/internals/evaluation.rst`` has the rules, to whose numbers the comments refer.
+``docs/internals/evaluation.rst`` has the rules.
 """

@@ -182,7 +182,7 @@ class ChangeApplier(Part):
         if kind in MIGRATION_KINDS:
             is_takeover = kind == EvaluatedKind.LAST_PART and evaluated.call != VERDICT
             return None, [SnapshotRestored(entry.index)] if is_takeover else ()
-        sessions.surplus += len(calls) - 1
+        sessions.index_offset += len(calls) - 1
         sessions.record(calls, elapsed_ms, entry.index)
         published: list[Change] = []
         for _, _, call, outcome in calls:

@@ -40,8 +40,8 @@ class Call(NamedTuple):
 
 
 @attrs.define
-class Done:
-    """A call that has been dealt with.
+class CallOutcome:
+    """What has come of one call of a batch.
 
     :param outcome: as a session keeps it; empty for a repetition; or the error of a call that is in no entry.
     :param method: empty if it has not run.
@@ -58,7 +58,7 @@ class Done:
     progress: str = ""
 
 
-class Sealed(NamedTuple):
+class BatchEntries(NamedTuple):
     """The entries of a batch, the number of calls in each, and the checksum on which the next entry builds."""
 
     entries: list[NewEntry]
@@ -91,18 +91,18 @@ class Batch(Job):
     max_bytes: int
     max_entries: int
     seconds: Callable[[], float]
-    done: list[Done] = attrs.field(factory=list)
+    done: list[CallOutcome] = attrs.field(factory=list)
     started: int = 0
     """How many calls the worker has turned to. It compares the deadline of each only after it has counted it here."""
     stored: tuple[int, IStoredCall] | None = None
     """The stored call that was started last, after its position in the batch."""
-    sealed: Sealed | None = None
+    encoded: BatchEntries | None = None
     """Its entries, once the worker has ended it."""
     is_exhausted: bool = False
     """Whether no further stored call is due."""
 
     def steps(self) -> Iterator[None]:
-        """Evaluate calls until the batch is complete (rule 3), and make its entries."""
+        """Evaluate calls until the batch is complete, and make its entries."""
         end, room = self.seconds() + SLICE_SECONDS, self.max_bytes
         index, time_ms, elapsed_ms, _ = self.context
         calls: Sequence[Call | None] = self.calls
@@ -125,27 +125,27 @@ class Batch(Job):
                 index += 1
             if room <= 0 or now >= end or self.draft.is_batch_over:
                 break
-        self.sealed = self.seal(self.done, self.may_share and bool(self.calls) and not self.full)
+        self.encoded = self.encode(self.done, self.may_share and bool(self.calls) and not self.full)
         self.draft.end_batch()
 
-    def _call(self, call: Call, context: ApplyContext, now: float) -> Done:
+    def _call(self, call: Call, context: ApplyContext, now: float) -> CallOutcome:
         new, is_new, deadline, timeout = call
         if now >= deadline:
-            return Done(new, DeadlineExceeded("propose", timeout))
-        if not is_new:  # it only gets what its session knows when it is applied (rule 6)
-            return Done(new, b"")
+            return CallOutcome(new, DeadlineExceeded("propose", timeout))
+        if not is_new:  # it only gets what its session knows when it is applied
+            return CallOutcome(new, b"")
         method = self.method = method_in(new.payload)
         if method in self.hanging:
-            return self.done_with(new, method, Evaluation(error=still_running_error()))
+            return self.outcome_of(new, method, Evaluation(error=still_running_error()))
         try:
             evaluation = self.draft.evaluate(new.payload, context, self._room_for(new.payload))
         except UnknownCall as error:
-            return Done(new, error)
+            return CallOutcome(new, error)
         if isinstance(evaluation.error, StorageFull):
-            return Done(new, OutOfSpace([self.node_id]), b"", method, evaluation.error)
-        return self.done_with(new, method, evaluation)
+            return CallOutcome(new, OutOfSpace([self.node_id]), b"", method, evaluation.error)
+        return self.outcome_of(new, method, evaluation)
 
-    def _stored_call(self, context: ApplyContext) -> Done | None:
+    def _stored_call(self, context: ApplyContext) -> CallOutcome | None:
         """Return None if none is due, or if the method of the next one hangs. The loop postpones that one."""
         if (stored := self.draft.next_due(context)) is None:
             self.is_exhausted = True
@@ -154,13 +154,13 @@ class Batch(Job):
         if self.method in self.hanging:
             return None
         evaluation = self.draft.evaluate_stored(stored, context, self._room_for(stored.call))
-        return self.done_with(NewEntry(stored.call), self.method, evaluation)
+        return self.outcome_of(NewEntry(stored.call), self.method, evaluation)
 
     def _room_for(self, call: bytes) -> int:
         return (MAX_FREEING_BYTES if self.full else MAX_ENTRY_BYTES) - _OVERHEAD - len(call)
 
-    def done_with(self, new: NewEntry, method: str, evaluation: Evaluation) -> Done:
-        """Return what is kept of a call that has run. Refusals and failures go through the log, too (rule 5)."""
+    def outcome_of(self, new: NewEntry, method: str, evaluation: Evaluation) -> CallOutcome:
+        """Return what is kept of a call that has run. A refusal is logged, too, since the leader may be deposed."""
         result, error, changes = evaluation
         outcome = kept_result(result)
         if isinstance(error, DomainError):
@@ -169,11 +169,11 @@ class Batch(Job):
                 error = ChangesTooLarge(f"its refusal takes {len(outcome):,} bytes, which is too much for an entry")
         if error is not None and not isinstance(error, DomainError):
             if self.full and isinstance(error, ChangesTooLarge):
-                return Done(new, self.full)
+                return CallOutcome(new, self.full)
             outcome = kept_failure(error)
-        return Done(new, outcome, changes, method, error)
+        return CallOutcome(new, outcome, changes, method, error)
 
-    def seal(self, done: Sequence[Done], may_share: bool) -> Sealed:
+    def encode(self, done: Sequence[CallOutcome], may_share: bool) -> BatchEntries:
         """Return the entries for calls. Only the worker may let them share any, since that needs the draft."""
         entries, counts, checksum = list[NewEntry](), list[int](), self.checksum
         for group in _groups(done, may_share):
@@ -194,12 +194,12 @@ class Batch(Job):
                 checksum = next_checksum(entry.payload)
             entries.append(entry)
             counts.append(len(group))
-        return Sealed(entries, counts, checksum)
+        return BatchEntries(entries, counts, checksum)
 
 
-def _groups(done: Sequence[Done], may_share: bool) -> list[list[tuple[Done, bytes]]]:
+def _groups(done: Sequence[CallOutcome], may_share: bool) -> list[list[tuple[CallOutcome, bytes]]]:
     """Return the calls of each entry, with their outcomes."""
-    groups: list[list[tuple[Done, bytes]]] = []
+    groups: list[list[tuple[CallOutcome, bytes]]] = []
     room = 0
     for each in done:
         if not isinstance(outcome := each.outcome, bytes):

@@ -57,7 +57,7 @@ class EvaluatingProcessor(CommandProcessor):
             core,
             driver,
             state,
-            next_timer=lambda: machine.next_due(self.evaluator.context()),
+            next_timer=lambda: machine.next_due(self.evaluator.draft.context()),
             evaluate=self.evaluator.timers_due,
             needs_time=machine.waits_for_cluster_time,
         )

@@ -79,7 +79,7 @@ class ClassLedger(Ledger):
         self._written: dict[LogId, Entry] = {}
         self._counts: Counter[str] = Counter()
         self._read_upto = 0
-        self._checksum = self._surplus = 0
+        self._checksum = self._index_offset = 0
         self._parts: list[bytes] = []
         self._logged: dict[int, tuple[list[Logged], bytes]] = {}
         """For each of :attr:`entries`, what it says, and its changes."""
@@ -138,7 +138,7 @@ class ClassLedger(Ledger):
             calls = decode_calls(call) if kind == EvaluatedKind.CALLS else [(entry.session, 0, call, outcome)]
             both = [self._read_call(entry, kind == EvaluatedKind.TIMER, calls, at) for at in range(len(calls))]
             logged, commands = [each for each, _ in both], [each for _, each in both]
-            self._surplus += len(calls) - 1
+            self._index_offset += len(calls) - 1
         self._logged[entry.index] = logged, changes
         if kind == EvaluatedKind.TIMER and elapsed_ms < (until := self._pauses.get(method_in(call), 0)):
             text = f"entry {entry.id} has a timer of {method_in(call)} at {elapsed_ms} ms, which pauses until {until}"
@@ -159,7 +159,7 @@ class ClassLedger(Ledger):
         session, _, call, outcome = calls[position]
         result, refusal = open_reply(outcome)
         known, value = self._types.decode_logged(call, result)  # type: ignore[attr-defined]
-        error, index = refusal and for_python(refusal), entry.index + self._surplus + position
+        error, index = refusal and for_python(refusal), entry.index + self._index_offset + position
         logged = Logged(index, entry.elapsed_ms, known, is_timer, value, error, is_last=position == len(calls) - 1)
         self._check_failure(f"{method_in(call)} at entry {entry.index}", error)
         if is_timer or method_in(call).startswith(OWN_PREFIX):
