@@ -1,4 +1,20 @@
-"""The tests, arranged like the package. Helpers that several test modules share are in ``tests/kits``."""
+"""The tests. A folder with the name of a package of the product tests that package. The other folders are:
+
+``interface``
+    what all nodes and clients have in common.
+``processes``
+    clusters of real processes.
+``released``
+    the files and messages of released versions.
+``docs``
+    the examples, commands and deployment files of the documentation.
+``project``
+    the layout, the public names, portability, and budgets of function calls.
+``programs``
+    checks that run as programs: acceptance, benchmarks, comparisons with etcd, fuzzing and mutants.
+``kits``
+    helpers that several test modules share.
+"""
 
 import resource
 from pathlib import Path

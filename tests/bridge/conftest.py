@@ -2,7 +2,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import blocking, kv
 
 

@@ -6,8 +6,8 @@ from typing import assert_type
 
 import pytest
 
-from tests.kits.functions import function_application
-from tests.kits.served_node import served
+from tests.kits.applications.functions import function_application
+from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import ApplyContext, DomainError, Query, aio, blocking, declare_raft_types
 
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.classes import Counter
-from tests.kits.deployment import TIMEOUT, wait_for
+from tests.kits.real_nodes.deployment import TIMEOUT, wait_for
+from tests.kits.simulated_nodes.classes import Counter
+from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import aio, blocking
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.errors import ExitCode, RequestRefused
 from zlayer_consensus.tls import CertificateAuthority
 

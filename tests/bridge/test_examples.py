@@ -15,10 +15,10 @@ from queue import SimpleQueue
 
 import pytest
 
-from tests.kits import browser
-from tests.kits.deployment import TIMEOUT, Deployment, request, wait_for
-from tests.kits.drivers import in_thread
 from tests.kits.examples import example
+from tests.kits.kv.drivers import in_thread
+from tests.kits.real_nodes.deployment import TIMEOUT, Deployment, request, wait_for
+from tests.kits.web import browser
 from zlayer_consensus import blocking
 
 pytestmark = pytest.mark.slow

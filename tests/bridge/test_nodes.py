@@ -21,11 +21,11 @@ from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
 import zlayer_consensus as zc
-from tests.kits.drivers import in_thread
-from tests.kits.functions import function_application
+from tests.kits.applications.functions import function_application
+from tests.kits.kv.drivers import in_thread
+from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import aio, blocking, errors, kv
 from zlayer_consensus._bridge import node as bridge
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
 from zlayer_consensus.errors import (
     AddressInUse,
     ApplyFailed,

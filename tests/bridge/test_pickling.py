@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.classes import Ledger
-from tests.kits.pki import issue, write
-from tests.kits.served_node import served
+from tests.kits.network.pki import issue, write
+from tests.kits.real_nodes.served_node import served
+from tests.kits.simulated_nodes.classes import Ledger
 from zlayer_consensus import aio, blocking
 from zlayer_consensus.tls import ClientTls
 

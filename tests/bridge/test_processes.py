@@ -11,8 +11,8 @@ from textwrap import dedent
 import pytest
 
 from tests import ROOT
+from tests.kits.system import free_ports
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 
 pytestmark = pytest.mark.slow
 

@@ -14,8 +14,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from tests.kits.deployment import Deployment, request, wait_for
 from tests.kits.examples import example
+from tests.kits.real_nodes.deployment import Deployment, request, wait_for
 from zlayer_consensus import DomainError
 from zlayer_consensus.errors import CallFailed, DeadlineExceeded, OutcomeUnknown
 from zlayer_consensus.testing import Cluster

@@ -11,7 +11,7 @@ from types import MappingProxyType
 from typing import Any
 
 import zlayer_consensus as zc
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import blocking
 from zlayer_consensus.sqlite import ReplicatedDatabase
 

@@ -16,8 +16,8 @@ from unittest import mock
 import pytest
 from click.testing import Result
 
-from tests.kits.backups import Parts, real_snapshot
 from tests.kits.cli import CliTestCase
+from tests.kits.storage.backups import Parts, real_snapshot
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.storage._snapshots.format import frame
 from zlayer_consensus.tls import CertificateAuthority

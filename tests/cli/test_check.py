@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from tests.kits.cli import fingerprint
+from tests.kits.system import TWISTD, child_environment
 from zlayer_consensus.cli import program
-from zlayer_consensus.cli._demo._local_cluster import TWISTD, child_environment
 
 from . import _releases as releases
 from ._releases import Jobs, Seats, name_of, write_data

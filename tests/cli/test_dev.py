@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from tests.kits.processes import adjacent_ports
+from tests.kits.real_nodes.processes import adjacent_ports
+from tests.kits.system import child_environment, wait_for
 from zlayer_consensus.cli import program
-from zlayer_consensus.cli._demo._local_cluster import child_environment, wait_for
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests import ROOT
+from tests.kits.system import free_ports
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
 _PROGRAM = """

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.functions import function_application
-from tests.kits.served_node import served
+from tests.kits.applications.functions import function_application
+from tests.kits.real_nodes.served_node import served
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.client import ApplicationClient

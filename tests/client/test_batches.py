@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
-from tests.kits.store_clients import StoreTestCase
+from tests.kits.kv.store_clients import StoreTestCase
 from zlayer_consensus import kv
 from zlayer_consensus._encoding.calls import Call, decode_calls
 from zlayer_consensus.client._caller import Caller

@@ -9,7 +9,7 @@ from typing import Any
 import cbor2
 from twisted.internet.defer import Deferred
 
-from tests.kits.fake_cluster import ONE, TWO, ClientTestCase
+from tests.kits.web.fake_cluster import ONE, TWO, ClientTestCase
 from zlayer_consensus._encoding import calls
 from zlayer_consensus._encoding.calls import NOT_YET, RESULT, Reply, encode_frame, take_frames
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused

@@ -11,7 +11,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
-from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, ClientTestCase
+from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO, ClientTestCase
 from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,

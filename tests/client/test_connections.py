@@ -13,9 +13,9 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Site
 
-from tests.kits.fake_node import FakeNode
-from tests.kits.hosts import client_resource
-from tests.kits.relay import Relay
+from tests.kits.network.relay import Relay
+from tests.kits.web.fake_node import FakeNode
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._drivers._driver import Exchange, Request

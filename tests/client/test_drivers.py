@@ -29,11 +29,11 @@ import pytest
 
 from tests import ROOT
 from tests.client._relay import Relay
-from tests.kits.drivers import DRIVERS, Driven, in_thread
+from tests.kits.kv.drivers import DRIVERS, Driven, in_thread
+from tests.kits.system import free_ports
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._callers import sessions
 from zlayer_consensus._http._resolver import Names
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import _caller, _members
 from zlayer_consensus.client._drivers import _driver, _names
 from zlayer_consensus.errors import (

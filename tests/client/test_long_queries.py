@@ -7,7 +7,7 @@ from typing import Any, NoReturn
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
-from tests.kits.store_clients import StoreTestCase
+from tests.kits.kv.store_clients import StoreTestCase
 from zlayer_consensus.errors import DeadlineExceeded
 from zlayer_consensus.kv._calls import KeyValueCalls
 

@@ -13,11 +13,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase, spend
-from tests.kits.live_queries import Follower
-from tests.kits.node_cluster import log_lines
-from tests.kits.store_clients import ConnectionsTestCase
-from tests.node.commands.test_waiting_queries import DURING_EVALUATION, Queue
+from tests.kits.kv.store_clients import ConnectionsTestCase
+from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from tests.kits.simulated_nodes.live_queries import Follower
+from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.node.reads.test_waiting_queries import DURING_EVALUATION, Queue
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._encoding.calls import NOT_YET, CallKind, decode_calls

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import astuple, replace
 from twisted.internet.defer import Deferred
 
-from tests.kits.node_cluster import START_OF_TIME, NodeTestCase, log_lines
+from tests.kits.simulated_nodes.node_cluster import START_OF_TIME, NodeTestCase, log_lines
 from zlayer_consensus._config.tables import BackupConfig
 from zlayer_consensus.daemon._backups import ScheduledBackups
 from zlayer_consensus.node import ConsensusNode

@@ -13,8 +13,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.iweb import IRequest
 from twisted.web.resource import Resource
 
-from tests.kits.fake_node import FakeNode
-from tests.kits.hosts import client_resource
+from tests.kits.web.fake_node import FakeNode
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.rights import Principal
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._client_address import _who_serves

@@ -16,10 +16,10 @@ from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
 from tests import ROOT
-from tests.kits.functions import function_application
-from tests.kits.rewriting_log_store import RewritingLogStore
+from tests.kits.applications.functions import function_application
+from tests.kits.storage.rewriting_log_store import RewritingLogStore
+from tests.kits.system import free_ports
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.storage import InlineExecutor, RealFileSystem
 

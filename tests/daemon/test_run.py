@@ -20,8 +20,8 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from tests.kits.functions import function_application
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+from tests.kits.applications.functions import function_application
+from tests.kits.system import child_environment, free_ports
 
 from .. import ROOT
 

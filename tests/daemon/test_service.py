@@ -27,8 +27,8 @@ from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
 
-from tests.kits.functions import function_application
-from tests.kits.pki import issue, write
+from tests.kits.applications.functions import function_application
+from tests.kits.network.pki import issue, write
 from zlayer_consensus import errors
 from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._util.clock import install_monotonic_clock

@@ -9,9 +9,9 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.daemon.api.test_host import HostTestCase
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
+from tests.kits.system import free_ports, wait_for
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import free_ports, wait_for
 from zlayer_consensus.errors import MemberUnfit
 from zlayer_consensus.sqlite import ReplicatedDatabase
 

@@ -16,7 +16,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
-from tests.kits.declared_types import KINDS_AND_VALUES, Delete, Put, record
+from tests.kits.applications.declared_types import KINDS_AND_VALUES, Delete, Put, record
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.shapes import Change, changes
 from zlayer_consensus._encoding.typed import Codec, codec_for

@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.declared_types import (
+from tests.kits.applications.declared_types import (
     KINDS_AND_VALUES,
     Color,
     Delete,

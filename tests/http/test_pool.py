@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import TestCase
 
-from tests.kits.relay import Relay
+from tests.kits.network.relay import Relay
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, LogId

@@ -18,8 +18,8 @@ from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from tests.kits.system import child_environment
 from zlayer_consensus._http._resolver import NamedEndpoint, Names
-from zlayer_consensus.cli._demo._local_cluster import child_environment
 
 
 def entry(address: str, family: int = socket.AF_INET) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Request
 
-from tests.kits.site import ClosingTransport, Echo, SiteTestCase
+from tests.kits.web.site import ClosingTransport, Echo, SiteTestCase
 from zlayer_consensus._http import Head, HttpRefusal, HttpResponse, Route, SiteLimits, _server, limited_site
 from zlayer_consensus._http._parser import RequestParser
 from zlayer_consensus._http._server import State

@@ -18,8 +18,8 @@ from typing import Any
 from click.testing import CliRunner, Result
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.log_store import SILENT, records_in, result
-from tests.kits.snapshots import save
+from tests.kits.storage.log_store import SILENT, records_in, result
+from tests.kits.storage.snapshots import save
 from zlayer_consensus.cli import program
 from zlayer_consensus.kv import Put, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint

@@ -8,7 +8,7 @@ from itertools import islice
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.kv_model import Model, Replica, Requests
+from tests.kits.kv.kv_model import Model, Replica, Requests
 from zlayer_consensus import kv
 from zlayer_consensus.errors import DomainError, QuotaExceeded
 from zlayer_consensus.kv import TO_THE_END, Compare, Comparison, Delete, Put, Range, Target, Txn

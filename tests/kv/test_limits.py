@@ -16,11 +16,11 @@ from h2.settings import SettingCodes
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
 
-from tests.kits.etcd_messages import RPCS
-from tests.kits.etcd_wire import EtcdCase, Wire, b64
-from tests.kits.grpc import GrpcClient, framed
-from tests.kits.node_cluster import log_lines
+from tests.kits.kv.etcd_messages import RPCS
+from tests.kits.kv.etcd_wire import EtcdCase, Wire, b64
+from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.kits.turns import turn
+from tests.kits.web.grpc import GrpcClient, framed
 from zlayer_consensus import Status, kv
 from zlayer_consensus._access.admission import Admission, RequestKind
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind

@@ -6,8 +6,8 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.disasters import back_up, restore, restore_survivors
-from tests.kits.node_cluster import DiskCluster
+from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survivors
+from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusNode, DomainError
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus.kv import (

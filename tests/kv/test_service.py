@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError, Deferred
 
-from tests.kits.kv_model import KEYS, Model, Requests, ServiceTestCase
+from tests.kits.kv.kv_model import KEYS, Model, Requests, ServiceTestCase
 from zlayer_consensus import kv
 from zlayer_consensus._access.rights import ANYBODY, Principal, Right
 from zlayer_consensus.errors import ConsensusError, Overloaded, SessionExpired

@@ -8,7 +8,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.python.failure import Failure
 
-from tests.kits.kv_model import Model, Requests, ServiceTestCase
+from tests.kits.kv.kv_model import Model, Requests, ServiceTestCase
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus.errors import ConsensusError, DomainError, NodeStopped
 from zlayer_consensus.kv import TO_THE_END, Changes, Compact, Delete, Event, Grant, Put, Txn, Watch, Watcher, _watches

@@ -95,7 +95,7 @@ class TlsStreamNetworkTests(StreamNetworkTests):
     """Every call goes over a stream with TLS."""
 
     def test_three_nodes_form_a_cluster(self) -> None:
-        raise SkipTest("each node needs a certificate; see tests/cluster/test_tls.py")
+        raise SkipTest("each node needs a certificate; see tests/processes/test_tls.py")
 
     def setUp(self) -> None:
         super().setUp()

@@ -8,11 +8,10 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus import Application, ConsensusNode
 from zlayer_consensus.status import MembershipStatus, MemberStatus
 from zlayer_consensus.storage import MemStateMachine
-
-from ..kits.node_cluster import NodeCluster
 
 OPERATIONS_WITH_TIMEOUT: dict[str, Callable[[ConsensusNode, Any], Deferred[Any]]] = {
     "propose": lambda node, timeout: node.propose(["set", "key", 1], timeout=timeout),

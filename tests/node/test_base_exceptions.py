@@ -8,12 +8,11 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.functions import function_application
+from tests.kits.applications.functions import function_application
+from tests.kits.simulated_nodes.node_cluster import failing_tasks
 from zlayer_consensus import ConsensusNode, Leadership
 from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.testing import Cluster
-
-from ..kits.node_cluster import failing_tasks
 
 
 class Interrupt(BaseException):

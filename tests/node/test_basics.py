@@ -14,6 +14,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from tests.kits.simulated_nodes.node_cluster import START_OF_TIME, NodeCluster, NodeTestCase, propose_all
 from zlayer_consensus.errors import (
     ConversionError,
     DeadlineExceeded,
@@ -26,8 +27,6 @@ from zlayer_consensus.errors import (
 from zlayer_consensus.network import IRaftService
 from zlayer_consensus.node import Applied, ConsensusNode
 from zlayer_consensus.storage import MemLogStore
-
-from ..kits.node_cluster import START_OF_TIME, NodeCluster, NodeTestCase, propose_all
 
 DAY = 86_400.0
 

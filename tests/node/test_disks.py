@@ -12,8 +12,8 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.kills import chain
-from tests.kits.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from, propose_all
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from, propose_all
+from tests.kits.storage.kills import chain
 from zlayer_consensus.errors import (
     ConsensusError,
     NodeStopped,

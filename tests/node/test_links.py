@@ -8,7 +8,14 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.node_cluster import NodeCluster, NodeTestCase, log_lines, parts, problems_of, propose_all
+from tests.kits.simulated_nodes.node_cluster import (
+    NodeCluster,
+    NodeTestCase,
+    log_lines,
+    parts,
+    problems_of,
+    propose_all,
+)
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
 

@@ -14,8 +14,8 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 from zope.interface import implementer
 
-from tests.kits.kills import chain, make_node
-from tests.kits.node_cluster import propose_all
+from tests.kits.simulated_nodes.node_cluster import propose_all
+from tests.kits.storage.kills import chain, make_node
 from zlayer_consensus.errors import NodeStopped, OutcomeUnknown, StorageFailed
 from zlayer_consensus.storage import IFile, RealFileSystem
 

@@ -9,9 +9,9 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, propose_all
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, propose_all
 from ..kits.turns import turn
 
 

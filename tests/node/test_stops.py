@@ -12,6 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, envelope_from, parts, propose_all
 from zlayer_consensus.errors import (
     ApplyFailed,
     ConsensusError,
@@ -25,7 +26,6 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import LogId, LogWrite
 from zlayer_consensus.storage import MemLogStore, MemStateMachine
 
-from ..kits.node_cluster import NodeCluster, envelope_from, parts, propose_all
 from ._helpers import OPERATIONS_WITH_TIMEOUT
 
 BROKEN = StorageFailed("write", "the log", "input/output error")

@@ -26,7 +26,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
-from tests.kits.node_cluster import problems_of
+from tests.kits.simulated_nodes.node_cluster import problems_of
 from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.errors import ConsensusError
 from zlayer_consensus.sqlite import ReplicatedDatabase

@@ -13,8 +13,8 @@ from typing import Any
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
-from tests.kits.node_cluster import NodeTestCase
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from tests.kits.system import child_environment, free_ports
 
 LOOKUPS = {"leader_member"}
 """Like the properties, these methods only return an immutable value, so any thread may call them."""

@@ -8,11 +8,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from zlayer_consensus.errors import DeadlineExceeded
 from zlayer_consensus.node._base._clock import NodeClock
 from zlayer_consensus.node._base._deadlines import Deadlines
 
-from ..kits.node_cluster import NodeTestCase
 from ..kits.turns import turn
 
 

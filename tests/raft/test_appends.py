@@ -5,8 +5,8 @@ from __future__ import annotations
 from itertools import permutations
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import CONFIG
+from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import CONFIG
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import AppendReply, AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId
 

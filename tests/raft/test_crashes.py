@@ -12,8 +12,8 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.core_cluster import CoreCluster, member
-from tests.kits.core_scripts import numbers, voters
+from tests.kits.raft.core_cluster import CoreCluster, member
+from tests.kits.raft.core_scripts import numbers, voters
 from zlayer_consensus.raft import AddLearner, HardState, LogId, LogWrite, Role, VoteRequest
 
 

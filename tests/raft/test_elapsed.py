@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import elected_cluster
+from tests.kits.raft.core_cluster import CoreCluster, Node
+from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
 

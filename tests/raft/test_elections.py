@@ -7,8 +7,8 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import add_learners, elected_cluster, vote
+from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import add_learners, elected_cluster, vote
 from zlayer_consensus.raft import (
     HeartbeatRequest,
     LogId,

@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from tests.kits.core_checks import is_quorum
+from tests.kits.raft.core_checks import is_quorum
 from tests.raft.exhaustive import MUTANTS, SCENARIOS, Result, explore, mutated
 from tests.raft.exhaustive._choices import actions
 from tests.raft.exhaustive._member import Member

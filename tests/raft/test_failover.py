@@ -7,8 +7,8 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import elected_cluster
+from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
 
 SOON = 0.5

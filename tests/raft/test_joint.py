@@ -7,8 +7,8 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.core_cluster import CoreCluster, member
-from tests.kits.core_scripts import elected_cluster, voters
+from tests.kits.raft.core_cluster import CoreCluster, member
+from tests.kits.raft.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import (
     AddLearner,
     AppendRequest,

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from itertools import combinations
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Envelope
-from tests.kits.core_scripts import elected_cluster, voters
+from tests.kits.raft.core_cluster import CoreCluster, Envelope
+from tests.kits.raft.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import AppendReply, Role
 
 OLD, NEW = frozenset({2, 3}), frozenset({4, 5})

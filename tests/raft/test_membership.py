@@ -5,8 +5,8 @@ from __future__ import annotations
 from random import Random
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node, member
-from tests.kits.core_scripts import add_learners, elected_cluster, voters
+from tests.kits.raft.core_cluster import CoreCluster, Node, member
+from tests.kits.raft.core_scripts import add_learners, elected_cluster, voters
 from zlayer_consensus.errors import MembershipRefused, NotLeader, OutcomeUnknown, TransferInProgress
 from zlayer_consensus.raft import (
     AddLearner,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Envelope, Node
-from tests.kits.core_scripts import elected_cluster
+from tests.kits.raft.core_cluster import CoreCluster, Envelope, Node
+from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, Role
 
 LIMIT = 9.0

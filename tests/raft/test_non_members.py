@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import product
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node, member
+from tests.kits.raft.core_cluster import CoreCluster, Node, member
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     MAX_TERM,

@@ -8,7 +8,7 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.core_checks import is_quorum
+from tests.kits.raft.core_checks import is_quorum
 from zlayer_consensus.raft import Member, Membership
 from zlayer_consensus.raft._quorum import agreed_index, has_quorum, is_lost
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster
+from tests.kits.raft.core_cluster import CoreCluster
 from zlayer_consensus.raft import (
     ChangeVoters,
     HeartbeatRequest,

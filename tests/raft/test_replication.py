@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import numbers
+from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import numbers
 from zlayer_consensus.errors import InvariantBroken, NotLeader
 from zlayer_consensus.raft import (
     AppendReply,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_scripts import elected_cluster
+from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import add_learners, elected_cluster, numbers, voters
+from tests.kits.raft.core_cluster import CoreCluster, Node
+from tests.kits.raft.core_scripts import add_learners, elected_cluster, numbers, voters
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     AppendRequest,

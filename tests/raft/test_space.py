@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import cluster_with_commands, numbers
+from tests.kits.raft.core_cluster import CoreCluster, Node
+from tests.kits.raft.core_scripts import cluster_with_commands, numbers
 from zlayer_consensus.errors import OutOfSpace
 from zlayer_consensus.raft import AppendReply, AppendRequest, NewEntry, Role
 

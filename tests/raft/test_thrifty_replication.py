@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Any
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_scripts import elected_cluster
+from tests.kits.raft.core_cluster import CoreCluster, Node
+from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
 
 FALLBACK_DELAY = 0.0051

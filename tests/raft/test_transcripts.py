@@ -1,7 +1,7 @@
 """Scenarios of the core, compared with the files in ``transcripts/``, which show every message and effect.
 
 After a deliberate change, ``python -m tests.raft.test_transcripts`` writes the files anew. Read the difference before
-you commit it. ``tests/kits/transcripts.py`` describes the format.
+you commit it. ``tests/kits/raft/transcripts.py`` describes the format.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.transcripts import run
+from tests.kits.raft.transcripts import run
 
 TRANSCRIPTS = sorted(Path(__file__).with_name("transcripts").glob("*.txt"))
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster
-from tests.kits.core_scripts import CONFIG, vote
+from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import CONFIG, vote
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     MAX_TERM,

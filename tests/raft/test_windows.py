@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.core_cluster import CoreCluster, Node
-from tests.kits.core_disk import Disk
-from tests.kits.core_scripts import numbers
+from tests.kits.raft.core_cluster import CoreCluster, Node
+from tests.kits.raft.core_disk import Disk
+from tests.kits.raft.core_scripts import numbers
 from zlayer_consensus.raft import (
     MAX_INDEX,
     MAX_TERM,

@@ -14,10 +14,10 @@ from typing import Any
 from twisted.internet.defer import DeferredList, gatherResults
 from twisted.internet.task import deferLater, react
 
-from tests.kits.relay import Relay
+from tests.kits.network.relay import Relay
+from tests.kits.system import free_ports
 from zlayer_consensus import CallFailed, ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.kv._commands import encode

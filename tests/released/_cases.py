@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 import zlayer_consensus as zc
-from tests.kits.functions import function_application
+from tests.kits.applications.functions import function_application
 from zlayer_consensus import kv
 from zlayer_consensus.sqlite import ReplicatedDatabase
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from twisted.internet.task import deferLater
 
-from tests.kits.relay import Relay
+from tests.kits.network.relay import Relay
+from tests.kits.system import free_ports
 from zlayer_consensus import ConsensusError, InitialMember, kv, node_service
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 
 from ._cases import as_text
 

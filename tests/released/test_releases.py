@@ -21,12 +21,12 @@ import cbor2
 import msgspec
 
 from tests.kits.cli import CliTestCase
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
+from tests.kits.system import free_ports
 from zlayer_consensus import InitialMember, blocking, node_service
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.daemon import check_state
 from zlayer_consensus.errors import ClusterTooOld
 from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request

@@ -22,10 +22,10 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.examples import EXAMPLES, example
-from tests.kits.processes import adjacent_ports
-from tests.kits.served_node import served
+from tests.kits.real_nodes.processes import adjacent_ports
+from tests.kits.real_nodes.served_node import served
+from tests.kits.system import wait_for
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import wait_for
 
 ZCONSENSUS = [sys.executable, "-m", "zlayer_consensus.cli"]
 

@@ -16,8 +16,8 @@ from typing import Any, Self
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase
-from tests.kits.node_cluster import parts, problems_of, propose_all
+from tests.kits.simulated_nodes.classes import ClassTestCase
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of, propose_all
 from zlayer_consensus.errors import MemberUnfit, StorageFailed
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster

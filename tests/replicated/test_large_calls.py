@@ -14,7 +14,7 @@ import cbor2
 from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase, _TimedWorker, spend
+from tests.kits.simulated_nodes.classes import ClassTestCase, _TimedWorker, spend
 from tests.kits.turns import turn
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding.plain import make_container

@@ -271,7 +271,8 @@ def test_row_becomes_a_model_with_converted_columns_and_defaults_but_without_val
 @pytest.mark.slow
 def test_application_without_models_does_not_import_pydantic() -> None:
     program = (
-        "import sys; from tests.kits.classes import Ledger; from zlayer_consensus.testing import Cluster\n"
+        "import sys; from tests.kits.simulated_nodes.classes import Ledger\n"
+        "from zlayer_consensus.testing import Cluster\n"
         "import zlayer_consensus.sqlite._database, zlayer_consensus.cli._output\n"
         "with Cluster(Ledger, 1) as cluster: cluster.propose(Ledger.add(1))\n"
         "sys.exit('pydantic' in sys.modules)"

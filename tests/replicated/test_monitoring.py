@@ -11,12 +11,12 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase, Ledger
+from tests.kits.applications.depot import Depot, Parcel
+from tests.kits.applications.mailer import Mailer
 from tests.kits.config_files import BOOTSTRAP, parse
-from tests.kits.depot import Depot, Parcel
 from tests.kits.examples import example
-from tests.kits.hosts import client_resource
-from tests.kits.mailer import Mailer
+from tests.kits.simulated_nodes.classes import ClassTestCase, Ledger
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site

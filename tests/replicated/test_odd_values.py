@@ -13,7 +13,7 @@ import attrs
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import blocking
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.sqlite import ReplicatedDatabase

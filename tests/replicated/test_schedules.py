@@ -12,8 +12,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase
-from tests.kits.node_cluster import START_OF_TIME, problems_of, propose_all
+from tests.kits.simulated_nodes.classes import ClassTestCase
+from tests.kits.simulated_nodes.node_cluster import START_OF_TIME, problems_of, propose_all
 from zlayer_consensus.testing import Cluster
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.classes import ClassTestCase, spend
-from tests.kits.node_cluster import parts, problems_of
+from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.status import TaskStatus
 from zlayer_consensus.testing import Cluster

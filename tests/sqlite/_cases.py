@@ -8,7 +8,16 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.sqlite import NOW_MS, HeldExecutor, apply, database_class, evaluate, migration_of, opened, start_query
+from tests.kits.storage.sqlite import (
+    NOW_MS,
+    HeldExecutor,
+    apply,
+    database_class,
+    evaluate,
+    migration_of,
+    opened,
+    start_query,
+)
 from zlayer_consensus import ApplyContext, DomainError
 from zlayer_consensus.node import Evaluation
 from zlayer_consensus.sqlite import Database

@@ -12,14 +12,7 @@ from functools import partial
 from typing import Any
 
 import zlayer_consensus as zc
-from zlayer_consensus._util.threads import Interrupted
-from zlayer_consensus.errors import StorageFull
-from zlayer_consensus.node import ChangesDiffer, ChangesTooLarge, Evaluation
-from zlayer_consensus.replicated._records import split_changes
-from zlayer_consensus.sqlite import Database, describe_changes
-from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
-
-from ..kits.sqlite import (
+from tests.kits.storage.sqlite import (
     MAX_BYTES,
     NOW_MS,
     HeldExecutor,
@@ -30,6 +23,13 @@ from ..kits.sqlite import (
     numbered,
     start_query,
 )
+from zlayer_consensus._util.threads import Interrupted
+from zlayer_consensus.errors import StorageFull
+from zlayer_consensus.node import ChangesDiffer, ChangesTooLarge, Evaluation
+from zlayer_consensus.replicated._records import split_changes
+from zlayer_consensus.sqlite import Database, describe_changes
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
+
 from ._cases import MachineTestCase, rows
 
 

@@ -20,14 +20,13 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 import zlayer_consensus as zc
+from tests.kits.storage.real_disk import mount
+from tests.kits.storage.sqlite import HeldExecutor, Scripted, damage_index, database_class, fill_disk, numbered
 from zlayer_consensus.errors import OutOfSpace, SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.sqlite import Database
 from zlayer_consensus.testing import Cluster, MemoryNetwork
 from zlayer_consensus.testing.simulation import simulate
-
-from ..kits.real_disk import mount
-from ..kits.sqlite import HeldExecutor, Scripted, damage_index, database_class, fill_disk, numbered
 
 TABLE = "CREATE TABLE jobs (name TEXT PRIMARY KEY, token, luck DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP)"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"

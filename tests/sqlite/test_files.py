@@ -19,13 +19,13 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.cli import CliTestCase, fingerprint
-from tests.kits.disasters import backup_of
 from tests.kits.examples import example
-from tests.kits.served_node import served
-from tests.kits.sqlite import damage_index, database_class, other_library
+from tests.kits.real_nodes.served_node import served
+from tests.kits.simulated_nodes.disasters import backup_of
+from tests.kits.storage.sqlite import damage_index, database_class, other_library
+from tests.kits.system import wait_for
 from tests.sqlite._cases import RELEASES
 from zlayer_consensus import blocking
-from zlayer_consensus.cli._demo._local_cluster import wait_for
 from zlayer_consensus.daemon._application import check_application
 from zlayer_consensus.sqlite import ReplicatedDatabase, _contents
 from zlayer_consensus.testing import Cluster

@@ -13,7 +13,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
-from tests.kits.sqlite import NOW_MS, apply, database_class, evaluate, migration_of, opened
+from tests.kits.storage.sqlite import NOW_MS, apply, database_class, evaluate, migration_of, opened
 from zlayer_consensus.sqlite import Database
 from zlayer_consensus.sqlite._changes import Section
 from zlayer_consensus.sqlite._database import InvalidValue

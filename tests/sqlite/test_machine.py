@@ -19,6 +19,7 @@ from typing import Any
 import apsw
 from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
+from tests.kits.storage.sqlite import HeldExecutor, apply, damage_index, fill_disk, other_library, start_query
 from zlayer_consensus import ConfigError, DomainError, Overloaded
 from zlayer_consensus.errors import RequestRefused, StorageFull
 from zlayer_consensus.node import Evaluation
@@ -28,7 +29,6 @@ from zlayer_consensus.sqlite._changes import Section, StatementEncoder
 from zlayer_consensus.sqlite._console import run_sql
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ..kits.sqlite import HeldExecutor, apply, damage_index, fill_disk, other_library, start_query
 from ._cases import MachineTestCase, rows
 
 LARGEST = 2**63 - 1

@@ -5,10 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import Database, ReplicatedDatabase
-from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
-
-from ..kits.sqlite import (
+from tests.kits.storage.sqlite import (
     CLUSTER_ID,
     MAX_BYTES,
     NOW_MS,
@@ -20,6 +17,9 @@ from ..kits.sqlite import (
     migration_of,
     opened,
 )
+from zlayer_consensus.sqlite import Database, ReplicatedDatabase
+from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
+
 from ._cases import TABLES, MachineTestCase
 
 

@@ -1,4 +1,4 @@
-"""Which writes wake a query of a database. That none is missed is checked by ``tests/node/test_live_query_fuzz.py``."""
+"""Which writes wake a query of a database. ``tests/node/reads/test_live_query_fuzz.py`` checks that none is missed."""
 
 from __future__ import annotations
 
@@ -7,7 +7,16 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.sqlite import HeldExecutor, Scripted, apply, database_class, evaluate, migration_of, numbered, opened
+from tests.kits.storage.sqlite import (
+    HeldExecutor,
+    Scripted,
+    apply,
+    database_class,
+    evaluate,
+    migration_of,
+    numbered,
+    opened,
+)
 from zlayer_consensus._read_sets import EVERYTHING, ReadSet
 
 SCHEMA = """

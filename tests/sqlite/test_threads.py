@@ -16,12 +16,12 @@ from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 
+from tests.kits.storage.sqlite import apply, database_class, evaluate, migration_of, start_query
 from zlayer_consensus._util.threads import Interrupted, interrupt
 from zlayer_consensus.node import Evaluation
 from zlayer_consensus.sqlite import Database
 from zlayer_consensus.storage import ThreadExecutor
 
-from ..kits.sqlite import apply, database_class, evaluate, migration_of, start_query
 from ._cases import TABLES, rows
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"

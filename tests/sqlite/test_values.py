@@ -13,7 +13,8 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
-from ..kits.sqlite import start_query
+from tests.kits.storage.sqlite import start_query
+
 from ._cases import MachineTestCase
 
 MOMENTS = [

@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.crashes import make_log, make_machine_store
-from tests.kits.rewriting_log_store import RewritingLogStore
+from tests.kits.storage.crashes import make_log, make_machine_store
+from tests.kits.storage.rewriting_log_store import RewritingLogStore
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor
 from zlayer_consensus.storage._log.recovery import _Recovery

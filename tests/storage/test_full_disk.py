@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.crashes import make_log, make_machine_store
-from tests.kits.real_disk import RealDisk, mount
+from tests.kits.storage.crashes import make_log, make_machine_store
+from tests.kits.storage.real_disk import RealDisk, mount
 from zlayer_consensus.errors import StorageFailed, StorageFull
 from zlayer_consensus.raft import LogWrite
 from zlayer_consensus.testing import SimulatedFileSystem

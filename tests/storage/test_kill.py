@@ -1,7 +1,7 @@
 """
 Processes that write to real files and are killed with SIGKILL.
 
-``python -m tests.acceptance.kill_writer`` kills more.
+``python -m tests.programs.acceptance.kill_writer`` kills more.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ import tempfile
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.crashes import make_log
-from tests.kits.kills import NodeKiller, StoreKiller
-from tests.kits.real_disk import RealDisk
+from tests.kits.storage.crashes import make_log
+from tests.kits.storage.kills import NodeKiller, StoreKiller
+from tests.kits.storage.real_disk import RealDisk
 from zlayer_consensus.testing.crashes import CrashViolation
 from zlayer_consensus.testing.crashes._logs import LogContent, LogSubject
 
@@ -38,7 +38,15 @@ class KillTests(SynchronousTestCase):
         """
         # This process may have a reactor and must not fork, so the test runs in a subprocess.
         done = subprocess.run(
-            [sys.executable, "-m", "tests.acceptance.kill_writer", "--rounds", "12", "--directory", self.directory],
+            [
+                sys.executable,
+                "-m",
+                "tests.programs.acceptance.kill_writer",
+                "--rounds",
+                "12",
+                "--directory",
+                self.directory,
+            ],
             cwd=ROOT,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             capture_output=True,

@@ -15,8 +15,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.declared_types import KINDS_AND_VALUES, holder, record
-from tests.kits.snapshots import ignore
+from tests.kits.applications.declared_types import KINDS_AND_VALUES, holder, record
+from tests.kits.storage.snapshots import ignore
 from tests.storage._helpers import describe, restored, states
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.typed import _slices, codec_for

@@ -13,8 +13,8 @@ from twisted.internet.defer import CancelledError
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.executor import HeldExecutor
-from tests.kits.snapshots import ignore, save
+from tests.kits.storage.executor import HeldExecutor
+from tests.kits.storage.snapshots import ignore, save
 from tests.storage._helpers import describe, restored, states
 from zlayer_consensus.errors import ConfigError, ConversionError, StorageFull
 from zlayer_consensus.raft import LogId, Membership, SnapshotPoint

@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.sweep import Directory, Sweep, Verifier, flips, kind_of
+from tests.kits.storage.sweep import Directory, Sweep, Verifier, flips, kind_of
 from zlayer_consensus.errors import ExitCode, StorageCorrupt
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -51,7 +51,7 @@ class SweepTests(SynchronousTestCase):
     def test_damaged_byte_after_a_clean_stop_is_detected_or_harmless(self) -> None:
         """Every byte of the small files is damaged, and every 29th of the segments, so that each field is hit.
 
-        ``python -m tests.acceptance.sweep`` damages every byte.
+        ``python -m tests.programs.acceptance.sweep`` damages every byte.
         """
         directory = Directory()
         sweep = Sweep(directory, directory.stopped())

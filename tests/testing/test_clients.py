@@ -1,4 +1,4 @@
-"""What is special about the clients of a ``Cluster``. ``tests/test_calls.py`` compares them with real ones."""
+"""The clients of a ``Cluster``. ``tests/interface/test_calls.py`` compares them with real ones."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import assert_type
 
 import pytest
 
-from tests.kits.classes import Counter
+from tests.kits.simulated_nodes.classes import Counter
 from zlayer_consensus import errors
 from zlayer_consensus.testing import Cluster
 

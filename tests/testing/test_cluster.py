@@ -11,7 +11,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.functions import function_application
+from tests.kits.applications.alarms import next_alarm, ring, set_alarm
+from tests.kits.applications.baskets import TYPES, Add, Basket, change
+from tests.kits.applications.functions import function_application
 from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
 from zlayer_consensus.errors import (
     ConsensusError,
@@ -24,8 +26,6 @@ from zlayer_consensus.errors import (
 from zlayer_consensus.testing import Cluster
 
 from .. import ROOT
-from ..kits.alarms import next_alarm, ring, set_alarm
-from ..kits.baskets import TYPES, Add, Basket, change
 
 
 def add(state: dict[str, int], step: int) -> int:

@@ -17,16 +17,15 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.functions import function_application
+from tests.kits.applications import alarms
+from tests.kits.applications.functions import function_application
+from tests.kits.applications.limiters import limiter, upgrade
 from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
 from zlayer_consensus.node._state._pauses import Pauses
 from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
-
-from ..kits import alarms
-from ..kits.limiters import limiter, upgrade
 
 SEEDS = (0, 4, 7)
 """Short runs."""

@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.applications.alarms import Alarms, simulated
 from zlayer_consensus.storage import ApplyContext
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
-
-from ..kits.alarms import Alarms, simulated
 
 
 class Repeating(Alarms):

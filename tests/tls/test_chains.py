@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519, rsa, x25519
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.pki import Holder, in_days, issue, write
+from tests.kits.network.pki import Holder, in_days, issue, write
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.tls import ClientTls, ListenerTls, PeerTls, _credentials
 

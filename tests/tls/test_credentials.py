@@ -11,7 +11,7 @@ from cryptography import x509
 from twisted.logger import LogLevel, capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.pki import issue, write
+from tests.kits.network.pki import issue, write
 from zlayer_consensus.errors import ConfigError
 from zlayer_consensus.tls import CertificateAuthority, ListenerTls, PeerTls
 from zlayer_consensus.tls._identity import member_of, speaks_for

@@ -16,7 +16,7 @@ from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.pki import Holder, issue, revocation_list, write
+from tests.kits.network.pki import Holder, issue, revocation_list, write
 from tests.kits.turns import turn
 from zlayer_consensus._access.admission import ABORTS_PER_TURN
 from zlayer_consensus.errors import ConfigError

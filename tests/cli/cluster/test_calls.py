@@ -9,9 +9,9 @@ from decimal import Decimal
 from typing import Any
 
 import zlayer_consensus as zc
+from tests.kits.applications.functions import function_application
 from tests.kits.cli import CliTestCase
-from tests.kits.functions import function_application
-from tests.kits.served_node import served
+from tests.kits.real_nodes.served_node import served
 
 
 @dataclass(frozen=True)

@@ -16,12 +16,12 @@ from click.testing import CliRunner, Result
 
 import zlayer_consensus as zc
 from tests.cli._releases import Seats
-from tests.kits.depot import HOSTILE, Depot
-from tests.kits.mailer import ATTEMPTS, Bare, Mailer
-from tests.kits.served_node import served
+from tests.kits.applications.depot import HOSTILE, Depot
+from tests.kits.applications.mailer import ATTEMPTS, Bare, Mailer
+from tests.kits.real_nodes.served_node import served
+from tests.kits.system import free_ports
 from zlayer_consensus import kv
 from zlayer_consensus.cli import program
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.sqlite._writer import Writer
 
 
@@ -228,7 +228,7 @@ def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_pa
             assert ("OSError: cannot reach \\x1b" in found.stdout, "\x1b" in found.output) == (True, False)
         operator("sql", "--write", "DELETE FROM notes")
         operator("backup", tmp_path / "backup")
-    checked = run("check", "tests.kits.mailer:Bare", tmp_path / "backup", code=1)
+    checked = run("check", "tests.kits.applications.mailer:Bare", tmp_path / "backup", code=1)
     assert "a task of _send cannot be decoded" in checked.stdout
     with operating(Bare, tmp_path, peer) as operator:
         [task] = operator.calls()
@@ -266,7 +266,7 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
         "--member",
         f"1={peer},{client}",
         "--application",
-        "tests.kits.mailer:Mailer",
+        "tests.kits.applications.mailer:Mailer",
         "--yes",
     )
     shown = run("restore", backup, *arguments, *options).stdout
@@ -294,7 +294,15 @@ def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
     attempt = Writer.attempt
     monkeypatch.setattr(Writer, "attempt", lambda db, sql, *rest: attempt(db, sql.replace("abs", "unknown"), *rest))
     peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
-    options = "--out", tmp_path, "--member", f"1={peer},{client}", "--application", "tests.kits.mailer:Bare", "--yes"
+    options = (
+        "--out",
+        tmp_path,
+        "--member",
+        f"1={peer},{client}",
+        "--application",
+        "tests.kits.applications.mailer:Bare",
+        "--yes",
+    )
     [index] = re.findall(r"restore --before (\d+)", run("restore", backup, *options, code=9).stderr)
     run("restore", backup, *options, "--before", index)
     with operating(Bare, tmp_path / "node-1", peer) as operator:

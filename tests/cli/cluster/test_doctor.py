@@ -19,14 +19,14 @@ import pytest
 from treq.testing import StubTreq
 
 from tests.kits.cli import CliTestCase, flip, make_log, segments
-from tests.kits.hosts import client_resource
-from tests.kits.node_cluster import NodeTestCase
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from tests.kits.system import free_ports
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus.cli._cluster import _doctor_node
 from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, works
 from zlayer_consensus.cli._cluster._doctor_node import examine_node, load_node, silent_process
 from zlayer_consensus.cli._cluster._finding import Finding, show_findings
 from zlayer_consensus.cli._cluster._survey import Response
-from zlayer_consensus.cli._demo._local_cluster import free_ports
 from zlayer_consensus.cli._output import Output
 from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused

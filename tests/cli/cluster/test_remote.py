@@ -26,8 +26,8 @@ from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.cli import CliTestCase
-from tests.kits.fake_cluster import ONE, THREE, TUNNEL, TWO, FakeCluster
-from tests.kits.fake_node import FakeNode, member
+from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO, FakeCluster
+from tests.kits.web.fake_node import FakeNode, member
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
@@ -170,7 +170,7 @@ class DeleteCommandTests(RemoteTestCase):
 
 
 class WatchCommandTests(RemoteTestCase):
-    """``tests/cluster/test_command_line.py`` has the tests with events."""
+    """``tests/processes/test_command_line.py`` has the tests with events."""
 
     def test_watch_of_an_empty_key_is_a_usage_error(self) -> None:
         self.run_program("watch", "", exit_code=2)
@@ -243,7 +243,7 @@ class ClockTests(SynchronousTestCase):
 
 
 class LockCommandTests(RemoteTestCase):
-    """``tests/cluster/test_command_line.py`` has the tests in which a command runs."""
+    """``tests/processes/test_command_line.py`` has the tests in which a command runs."""
 
     def test_lock_rejects_invalid_arguments(self) -> None:
         for arguments in (

@@ -2,7 +2,7 @@
 
 import attrs
 
-from tests.kits.application import Counter
+from tests.kits.applications.configured import Counter
 from zlayer_consensus import Application
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 

@@ -31,7 +31,7 @@ from tests.kits.cli import (
     tear_last_record,
     write,
 )
-from tests.kits.log_store import result
+from tests.kits.storage.log_store import result
 from zlayer_consensus.cli import program
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 

@@ -27,7 +27,7 @@ from tests.kits.cli import (
     segments,
     write,
 )
-from tests.kits.log_store import result
+from tests.kits.storage.log_store import result
 from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 
@@ -223,9 +223,9 @@ class DumpTests(CliTestCase):
         self.assertIn("Order(item='apples', count=3", self.run_log("dump", self.data, "--application", name).output)
         self.assertEqual("ff", second["payload_hex"])
         self.assertIn("ConversionError", second["payload_error"])
-        plain = self.of_kind("entry", "dump", self.data, "--application", "tests.kits.application:counter")
+        plain = self.of_kind("entry", "dump", self.data, "--application", "tests.kits.applications.configured:counter")
         self.assertIn("payload", plain[0])
-        for wrong in ("tests.kits.application:Absent", "no.such.module:x"):
+        for wrong in ("tests.kits.applications.configured:Absent", "no.such.module:x"):
             found = self.run_log("dump", self.data, "--application", wrong, exit_code=2)
             self.assertIn(wrong, found.output)
 

@@ -17,7 +17,7 @@ from tests.kits.cli import (
     save_snapshot,
     segments,
 )
-from tests.kits.log_store import result
+from tests.kits.storage.log_store import result
 from zlayer_consensus.raft import LogWrite
 
 

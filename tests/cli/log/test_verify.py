@@ -35,7 +35,7 @@ from tests.kits.cli import (
     segments,
     write,
 )
-from tests.kits.log_store import result
+from tests.kits.storage.log_store import result
 from zlayer_consensus.cli._log._diff import diff
 from zlayer_consensus.cli._log._directory import DataDirectory, lock_holder
 from zlayer_consensus.cli._log._dump import Selection, dump

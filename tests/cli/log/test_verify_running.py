@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from tests.kits.cli import MEMBERSHIP, CliTestCase, config, flip, open_log, put, records, segments, write
-from tests.kits.log_store import result
-from tests.kits.snapshots import ignore, save
+from tests.kits.storage.log_store import result
+from tests.kits.storage.snapshots import ignore, save
 from zlayer_consensus.cli._log._directory import DataDirectory
 from zlayer_consensus.cli._log._verify import verify
 from zlayer_consensus.cli._output import Output

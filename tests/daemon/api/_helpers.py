@@ -9,8 +9,8 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
-from tests.kits.fake_node import FakeNode
-from tests.kits.hosts import client_resource
+from tests.kits.web.fake_node import FakeNode
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
 

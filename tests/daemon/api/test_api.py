@@ -18,11 +18,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
-from tests.kits.api import JSON, ApiTestCase, Response
 from tests.kits.config_files import BOOTSTRAP, parse
-from tests.kits.fake_node import MAX_PROPOSAL, FakeNode
-from tests.kits.hosts import client_resource
-from tests.kits.node_cluster import NodeCluster, log_lines
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
+from tests.kits.web.api import JSON, ApiTestCase, Response
+from tests.kits.web.fake_node import MAX_PROPOSAL, FakeNode
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients

@@ -14,7 +14,7 @@ from twisted.logger import LogLevel
 import zlayer_consensus as zc
 from tests.daemon.api._helpers import ALL, JSON, AccessTestCase
 from tests.kits.examples import example
-from tests.kits.hosts import host_of
+from tests.kits.web.hosts import host_of
 from zlayer_consensus import kv
 from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKind, Right
 from zlayer_consensus.daemon._api._monitoring._status import find_problems

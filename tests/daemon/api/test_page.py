@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from tests.kits.api import ApiTestCase
+from tests.kits.web.api import ApiTestCase
 
 
 class PageTests(ApiTestCase):

@@ -18,12 +18,12 @@ from twisted.logger import ILogObserver, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
-from tests.kits import local_cluster
-from tests.kits.local_cluster import LocalCluster
-from tests.kits.log_store import entry
-from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from tests.kits.site import SiteTestCase
-from zlayer_consensus.cli._demo._local_cluster import TWISTD
+from tests.kits.real_nodes import local_cluster
+from tests.kits.real_nodes.local_cluster import LocalCluster
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.storage.log_store import entry
+from tests.kits.system import TWISTD
+from tests.kits.web.site import SiteTestCase
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.kv import KeyValueClient

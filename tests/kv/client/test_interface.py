@@ -11,8 +11,8 @@ from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults
 from twisted.internet.task import deferLater
 
 from tests import ROOT
-from tests.kits.node_cluster import log_lines
-from tests.kits.store_clients import StoreTestCase
+from tests.kits.kv.store_clients import StoreTestCase
+from tests.kits.simulated_nodes.node_cluster import log_lines
 from zlayer_consensus import kv
 from zlayer_consensus.client import _caller
 from zlayer_consensus.errors import (

@@ -1,4 +1,4 @@
-"""Tests for etcd's gRPC methods on a simulated cluster. ``tests/differential`` compares them with etcd."""
+"""Tests for etcd's gRPC methods on a simulated cluster. ``tests/programs/differential`` compares them with etcd."""
 
 import gc
 import tempfile
@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred
 
-from tests.kits.etcd_messages import RPCS
-from tests.kits.etcd_wire import EtcdCase
-from tests.kits.grpc import ClientCall, GrpcClient, framed
-from tests.kits.node_cluster import log_lines
+from tests.kits.kv.etcd_messages import RPCS
+from tests.kits.kv.etcd_wire import EtcdCase
+from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.kits.web.grpc import ClientCall, GrpcClient, framed
 from zlayer_consensus import Status
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._access.rights import Principal, Right

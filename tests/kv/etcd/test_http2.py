@@ -20,10 +20,10 @@ from hyperframe import frame
 from twisted.internet.defer import Deferred
 
 from tests.kits.config_files import BOOTSTRAP, parse
-from tests.kits.etcd_wire import EtcdCase
-from tests.kits.grpc import GrpcClient, framed, request_headers
-from tests.kits.node_cluster import log_lines
+from tests.kits.kv.etcd_wire import EtcdCase
+from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.kits.turns import turn
+from tests.kits.web.grpc import GrpcClient, framed, request_headers
 from zlayer_consensus._access.admission import RequestKind, TimeBudget
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus.daemon._api._web import _access

@@ -16,7 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 from twisted.web.server import Site
 
-from tests.kits.heads import head_for
+from tests.kits.web.heads import head_for
 from zlayer_consensus.errors import (
     NO_CLUSTER_YET,
     ClusterMismatch,

@@ -16,7 +16,7 @@ from twisted.internet.task import Clock
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits import pki
+from tests.kits.network import pki
 from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
 from zlayer_consensus.network._http._headers import identity_headers
 from zlayer_consensus.network._stream._client import ClientStream

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from tests.kits import pki
+from tests.kits.network import pki
 from zlayer_consensus.errors import ClusterMismatch, PeerUnreachable
 from zlayer_consensus.network.quic._aioquic import ID_BYTES, Quic
 from zlayer_consensus.testing._contracts._network import REQUESTS

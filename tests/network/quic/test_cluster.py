@@ -15,11 +15,11 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
-from tests.kits import pki
-from tests.kits.functions import function_application
-from tests.kits.processes import WAIT_TIMEOUT, ProcessesTestCase
-from tests.kits.wan import MISSING, Link, Wan, WanCluster
-from zlayer_consensus.cli._demo._local_cluster import free_ports
+from tests.kits.applications.functions import function_application
+from tests.kits.network import pki
+from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.system import free_ports
 from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.network import Envelope
 from zlayer_consensus.network.quic import QuicNetwork

@@ -12,7 +12,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SkipTest, TestCase
 
-from tests.kits.processes import WAIT_TIMEOUT
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from zlayer_consensus.errors import ConfigError, PeerUnreachable
 from zlayer_consensus.network import Envelope, INetwork, IRaftService, RpcReply, RpcRequest, raft_site
 from zlayer_consensus.network._endpoints import ENDPOINT_OF

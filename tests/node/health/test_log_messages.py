@@ -11,11 +11,10 @@ import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, log_lines
 from zlayer_consensus.errors import OutcomeUnknown, Overloaded
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
-
-from ...kits.node_cluster import NodeCluster, NodeTestCase, log_lines
 
 
 class LogTestCase(NodeTestCase):

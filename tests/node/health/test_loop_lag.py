@@ -10,11 +10,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus.node._base._clock import NodeClock
 from zlayer_consensus.node._health._loop_lag import LoopProbe
 from zlayer_consensus.status import LoopStatus
-
-from ...kits.node_cluster import NodeCluster
 
 
 class ProbeTests(SynchronousTestCase):

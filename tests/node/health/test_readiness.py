@@ -8,9 +8,8 @@ from typing import Any, ClassVar
 import pytest
 from twisted.internet.defer import Deferred
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, propose_all
 from zlayer_consensus.raft import HeartbeatRequest, ReadIndexRequest
-
-from ...kits.node_cluster import NodeTestCase, propose_all
 
 
 class ReadinessTests(NodeTestCase):

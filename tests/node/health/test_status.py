@@ -7,13 +7,12 @@ from unittest import mock
 
 from twisted.logger import LogLevel
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, parts
 from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import MAX_STATUS_BYTES, StatusReply, StatusRequest
 from zlayer_consensus.node import BACKGROUND_FAILED, Found
 from zlayer_consensus.node._base._events import RecentEvents
 from zlayer_consensus.node._health import _status
-
-from ...kits.node_cluster import NodeTestCase, parts
 
 
 class StatusTests(NodeTestCase):

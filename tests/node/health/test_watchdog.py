@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zlayer_consensus.cli._demo._local_cluster import child_environment, free_ports
+from tests.kits.system import child_environment, free_ports
 
 pytestmark = pytest.mark.slow
 

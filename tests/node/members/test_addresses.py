@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from zlayer_consensus.errors import MembershipRefused, NotLeader
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
 
-from ...kits.node_cluster import NodeTestCase
 from .._helpers import member_in
 
 

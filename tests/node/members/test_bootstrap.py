@@ -7,6 +7,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase
 from zlayer_consensus.errors import (
     BootstrapMismatch,
     ClusterMismatch,
@@ -20,8 +21,6 @@ from zlayer_consensus.network import Envelope, IdentifyReply, IdentifyRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
 from zlayer_consensus.raft import HeartbeatReply, HeartbeatRequest, LogId, VoteRequest
 from zlayer_consensus.storage import MemLogStore
-
-from ...kits.node_cluster import NodeCluster, NodeTestCase
 
 
 class BootstrapTests(SynchronousTestCase):

@@ -9,10 +9,9 @@ from unittest import mock
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts, problems_of
 from zlayer_consensus.errors import MembershipRefused
 from zlayer_consensus.node import ConsensusNode
-
-from ...kits.node_cluster import NodeCluster, log_lines, parts, problems_of
 
 IDS = (1, 2, 3)
 

@@ -6,7 +6,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.node_cluster import NodeCluster
+from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
 

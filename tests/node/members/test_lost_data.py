@@ -9,11 +9,10 @@ from unittest import mock
 import pytest
 from twisted.internet.defer import Deferred
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, log_lines
 from zlayer_consensus.errors import BootstrapMismatch, MembershipRefused, NodeRemoved
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
-
-from ...kits.node_cluster import NodeTestCase, log_lines
 
 
 class LostDataTestCase(NodeTestCase):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, parts, propose_all
 from zlayer_consensus.errors import (
     InvalidMessage,
     MembershipRefused,
@@ -17,7 +18,6 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import MembershipStatus
 from zlayer_consensus.storage import MemLogStore
 
-from ...kits.node_cluster import NodeTestCase, envelope_from, parts, propose_all
 from .._helpers import member_in
 
 

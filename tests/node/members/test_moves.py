@@ -10,12 +10,11 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.errors import NotLeader
 from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
 from zlayer_consensus.raft import Member
-
-from ...kits.node_cluster import NodeCluster, log_lines
 
 
 class MoveTestCase(SynchronousTestCase):

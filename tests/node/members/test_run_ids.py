@@ -7,7 +7,7 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
-from tests.kits.node_cluster import NodeTestCase, envelope_from, log_lines
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, envelope_from, log_lines, parts
 from zlayer_consensus.errors import (
     DirectoryOutdated,
     InvalidMessage,
@@ -19,8 +19,6 @@ from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import HeartbeatRequest, RunId
 from zlayer_consensus.storage import MemLogStore
-
-from ...kits.node_cluster import NodeCluster, parts
 
 DIGEST = DigestRequest()
 

@@ -7,9 +7,8 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
 from zlayer_consensus.storage import MemLogStore
-
-from ...kits.node_cluster import NodeCluster, log_lines
 
 
 class OwnAddressTests(SynchronousTestCase):

@@ -9,10 +9,9 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of, propose_all
 from zlayer_consensus.errors import SnapshotFailed, StorageFailed
 from zlayer_consensus.storage import MemStateMachine
-
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, apply, problems_of, propose_all
 
 EVERY = 50
 

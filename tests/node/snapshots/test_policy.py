@@ -8,10 +8,9 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster
 from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.storage import ApplyContext, MemStateMachine
-
-from ...kits.node_cluster import ChunkedMachine, NodeCluster
 
 ENTRIES, LARGE = 20, 100_000
 """Scaled down from 10,000 entries and 16 MiB."""

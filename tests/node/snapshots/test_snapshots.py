@@ -9,7 +9,15 @@ from typing import Any, ClassVar
 import pytest
 from twisted.internet.defer import Deferred, succeed
 
-from tests.kits.executor import HeldExecutor
+from tests.kits.simulated_nodes.node_cluster import (
+    ChunkedMachine,
+    NodeCluster,
+    NodeTestCase,
+    envelope_from,
+    parts,
+    propose_all,
+)
+from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus.errors import (
     ConsensusError,
     InvalidMessage,
@@ -27,8 +35,6 @@ from zlayer_consensus.storage import (
     encode_manifest,
 )
 from zlayer_consensus.storage._snapshots.format import frame
-
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts, propose_all
 
 
 class SnapshotTests(NodeTestCase):

@@ -8,12 +8,11 @@ from typing import Any, NamedTuple
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster, parts, propose_all
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import LogPosition
-
-from ...kits.node_cluster import ChunkedMachine, DiskCluster, parts, propose_all
 
 IDS = (1, 2, 3)
 PART = 2000

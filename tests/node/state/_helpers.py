@@ -6,12 +6,11 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from zlayer_consensus.errors import DomainError, OutOfSpace, TransferInProgress
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FileStateMachine, InlineExecutor
-
-from ...kits.node_cluster import DiskCluster
 
 FREE_BYTES = 1_000_000
 

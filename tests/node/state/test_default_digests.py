@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.functions import function_application
+from tests.kits.applications.functions import function_application
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, failing_tasks, log_lines, parts, propose_all
+from tests.kits.simulated_nodes.slow_states import SlowMachine, run_by_turns
 from zlayer_consensus import ApplyContext, ConsensusConfig, ConsensusNode
 from zlayer_consensus.status import DigestStatus
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-from ...kits.node_cluster import NodeCluster, failing_tasks, log_lines, parts, propose_all
-from ...kits.slow_states import SlowMachine, run_by_turns
 from .._helpers import UpgradeTestCase
 
 

@@ -11,15 +11,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer, implementer_only
 from zope.interface.verify import verifyObject
 
-from zlayer_consensus.errors import StateDiverged
-from zlayer_consensus.kv import KeyValueMachine
-from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
-from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.node._state._digest_comparison import FAILED, describe_difference, majority_digests
-from zlayer_consensus.raft import Member, Membership
-from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, IStopsIfDiverged, MemStateMachine
-
-from ...kits.node_cluster import (
+from tests.kits.simulated_nodes.node_cluster import (
     ChunkedMachine,
     NodeCluster,
     NodeTestCase,
@@ -29,6 +21,13 @@ from ...kits.node_cluster import (
     parts,
     propose_all,
 )
+from zlayer_consensus.errors import StateDiverged
+from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
+from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.node._state._digest_comparison import FAILED, describe_difference, majority_digests
+from zlayer_consensus.raft import Member, Membership
+from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateMachine, IStopsIfDiverged, MemStateMachine
 
 
 @implementer(IStateMachine, IStopsIfDiverged)

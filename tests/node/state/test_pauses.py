@@ -7,14 +7,13 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, apply, log_lines, parts, propose_all
+from tests.kits.simulated_nodes.slow_states import SlowMachine, run_by_turns
 from zlayer_consensus.errors import SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.status import LogPosition
 from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
-
-from ...kits.node_cluster import NodeCluster, apply, log_lines, parts, propose_all
-from ...kits.slow_states import SlowMachine, run_by_turns
 
 
 class PauseTests(SynchronousTestCase):

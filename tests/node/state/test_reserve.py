@@ -9,12 +9,12 @@ import pytest
 from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import parts
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
 from zlayer_consensus.kv import Compare, Comparison, Delete, KeyValueService, Put, Target, Txn, encode
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 
-from ...kits.node_cluster import parts
 from ._helpers import SmallDiskCluster, SmallDiskStoreCluster
 
 KEYS = 200

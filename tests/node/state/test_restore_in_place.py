@@ -9,11 +9,17 @@ import pytest
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from tests.kits.simulated_nodes.node_cluster import (
+    ChunkedMachine,
+    NodeCluster,
+    NodeTestCase,
+    envelope_from,
+    parts,
+    propose_all,
+)
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrupt
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.storage import IRestoresInPlace, ISnapshotReader, IStopsIfDiverged, MemStateMachine
-
-from ...kits.node_cluster import ChunkedMachine, NodeCluster, NodeTestCase, envelope_from, parts, propose_all
 
 
 @implementer(IStopsIfDiverged, IRestoresInPlace)

@@ -8,6 +8,7 @@ from typing import Any, ClassVar
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, parts
 from zlayer_consensus.errors import (
     ConsensusError,
     ResultUnavailable,
@@ -16,8 +17,6 @@ from zlayer_consensus.errors import (
     SessionSequenceStale,
 )
 from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable, decode_registration
-
-from ...kits.node_cluster import NodeCluster, NodeTestCase, parts
 
 
 def loaded(chunks: list[bytes]) -> SessionTable:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.kits.core_checks import is_quorum
+from tests.kits.raft.core_checks import is_quorum
 from zlayer_consensus.raft import Entry, EntryKind, Membership, Role
 
 from ._member import Committed, Violation, latest_config

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from itertools import chain, combinations
 from typing import Any
 
-from tests.kits.core_checks import is_quorum
+from tests.kits.raft.core_checks import is_quorum
 from zlayer_consensus._config.consensus import ConsensusConfig
 from zlayer_consensus.raft import (
     AppendReply,

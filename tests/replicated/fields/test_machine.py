@@ -19,7 +19,7 @@ from zope.interface.verify import verifyObject
 
 import zlayer_consensus as zc
 from tests import ROOT
-from tests.kits.executor import HeldExecutor
+from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.node import ChangesTooLarge
 from zlayer_consensus.replicated._fields import describe_changes

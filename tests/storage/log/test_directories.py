@@ -11,7 +11,7 @@ from unittest import mock
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.log_store import DIRECTORY, WAL, append, content, entries, opened, result, store
+from tests.kits.storage.log_store import DIRECTORY, WAL, append, content, entries, opened, result, store
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.raft import HardState, LogId, LogWrite
 from zlayer_consensus.storage import FileLogStore, InlineExecutor, RealFileSystem

@@ -11,9 +11,21 @@ from twisted.internet.task import Clock
 from twisted.logger import ILogObserver, LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.executor import HeldExecutor
-from tests.kits.log_store import SMALL, WAL, append, content, entries, log_on, opened, result, segments, store, writes
-from tests.kits.real_disk import OnRealFiles
+from tests.kits.storage.executor import HeldExecutor
+from tests.kits.storage.log_store import (
+    SMALL,
+    WAL,
+    append,
+    content,
+    entries,
+    log_on,
+    opened,
+    result,
+    segments,
+    store,
+    writes,
+)
+from tests.kits.storage.real_disk import OnRealFiles
 from zlayer_consensus.errors import ConfigError, StorageFailed, StorageFull
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 from zlayer_consensus.storage import FileLogStore, InlineExecutor

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.log_store import entries, entry
+from tests.kits.storage.log_store import entries, entry
 from zlayer_consensus.raft import ENTRY_OVERHEAD, Entry, EntryKind, HardState, LogId
 from zlayer_consensus.storage._log.record import (
     BATCH,

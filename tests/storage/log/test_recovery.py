@@ -10,7 +10,7 @@ from zlib import crc32
 from twisted.logger import ILogObserver, LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.log_store import (
+from tests.kits.storage.log_store import (
     DIRECTORY,
     SMALL,
     WAL,
@@ -26,7 +26,7 @@ from tests.kits.log_store import (
     segments,
     store,
 )
-from tests.kits.real_disk import OnRealFiles
+from tests.kits.storage.real_disk import OnRealFiles
 from zlayer_consensus.errors import StorageCorrupt, StorageError, WrongIdentity
 from zlayer_consensus.raft import Entry, HardState, LogId, LogWrite, RecoveredState
 from zlayer_consensus.storage import FileLogStore, IFileSystem, InlineExecutor

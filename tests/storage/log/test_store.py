@@ -8,8 +8,8 @@ from dataclasses import replace
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.executor import HeldExecutor
-from tests.kits.log_store import (
+from tests.kits.storage.executor import HeldExecutor
+from tests.kits.storage.log_store import (
     DIRECTORY,
     WAL,
     append,

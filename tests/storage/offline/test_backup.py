@@ -21,12 +21,12 @@ from twisted.web.client import ResponseFailed
 from twisted.web.server import Site
 from zope.interface.verify import verifyObject
 
-from tests.kits.api import ApiTestCase
-from tests.kits.backups import POINT, Parts, real_snapshot
-from tests.kits.crashes import power_failures
-from tests.kits.hosts import client_resource
-from tests.kits.log_store import result
-from tests.kits.node_cluster import NodeTestCase
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from tests.kits.storage.backups import POINT, Parts, real_snapshot
+from tests.kits.storage.crashes import power_failures
+from tests.kits.storage.log_store import result
+from tests.kits.web.api import ApiTestCase
+from tests.kits.web.hosts import client_resource
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._http import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull

@@ -7,10 +7,10 @@ import random
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.backups import CLUSTER, Directory
-from tests.kits.crashes import power_failures
-from tests.kits.disasters import back_up_directory, verified
-from tests.kits.log_store import DIRECTORY, content, entries, entry, log_on, records, segments
+from tests.kits.simulated_nodes.disasters import back_up_directory, verified
+from tests.kits.storage.backups import CLUSTER, Directory
+from tests.kits.storage.crashes import power_failures
+from tests.kits.storage.log_store import DIRECTORY, content, entries, entry, log_on, records, segments
 from zlayer_consensus.errors import NoLog, StorageCorrupt, StorageFailed, WrongIdentity
 from zlayer_consensus.raft import NO_LOG, Entry, HardState, LogId, LogWrite
 from zlayer_consensus.storage._log.record import MARK, SEAL, SECTOR

@@ -9,11 +9,11 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.backups import Directory, real_snapshot, voters
-from tests.kits.crashes import power_failures
-from tests.kits.disasters import back_up_directory, restore, restore_survivors, verified
-from tests.kits.log_store import DIRECTORY, content, entries, entry, log_on, records
-from tests.kits.node_cluster import ChunkedMachine, DiskCluster
+from tests.kits.simulated_nodes.disasters import back_up_directory, restore, restore_survivors, verified
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster
+from tests.kits.storage.backups import Directory, real_snapshot, voters
+from tests.kits.storage.crashes import power_failures
+from tests.kits.storage.log_store import DIRECTORY, content, entries, entry, log_on, records
 from zlayer_consensus import ApplyContext, ConsensusNode
 from zlayer_consensus.errors import CannotRestore, VersionTooOld
 from zlayer_consensus.raft import (

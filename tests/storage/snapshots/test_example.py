@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from itertools import chain
 
-from tests.kits.snapshots import SnapshotTestCase
+from tests.kits.storage.snapshots import SnapshotTestCase
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
 from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.crashes import PowerFailure
-from tests.kits.real_disk import OnRealFiles
-from tests.kits.snapshots import MEMBERSHIP, NEW, OLD, ROOT, SnapshotTestCase, ignore, point
+from tests.kits.storage.crashes import PowerFailure
+from tests.kits.storage.real_disk import OnRealFiles
+from tests.kits.storage.snapshots import MEMBERSHIP, NEW, OLD, ROOT, SnapshotTestCase, ignore, point
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import ConfigError, StorageCorrupt, StorageFailed, StorageLocked
 from zlayer_consensus.raft import LogId, SnapshotPoint

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+from tests.kits.storage.snapshots import ROOT, SnapshotTestCase, point
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import FileStateMachine, ISnapshotReceiver
 from zlayer_consensus.testing import SimulatedFileSystem
-
-from ...kits.snapshots import ROOT, SnapshotTestCase, point
 
 CHUNKS = tuple(bytes([n]) * 300 for n in range(10))
 WRITE_SIZE = 130

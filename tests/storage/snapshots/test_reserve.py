@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.kits.snapshots import ROOT, SnapshotTestCase, point
+from tests.kits.storage.snapshots import ROOT, SnapshotTestCase, point
 from zlayer_consensus.storage import FileStateMachine, MemStateMachine
 from zlayer_consensus.testing import SimulatedFileSystem
 

@@ -1,0 +1,289 @@
+"""The alert rules and the dashboard of ``docs/deploy``, checked by a real Prometheus."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+import shutil
+import ssl
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+from urllib.error import HTTPError, URLError
+from urllib.parse import quote
+from urllib.request import Request, urlopen
+
+import pytest
+from grafana_foundation_sdk.cog.encoder import JSONEncoder
+from grafana_foundation_sdk.cog.plugins import register_default_plugins
+from grafana_foundation_sdk.models.dashboard import Dashboard
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import DOCS
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.system import free_ports
+from zlayer_consensus.tls import CertificateAuthority
+
+DEPLOY: Final = DOCS / "deploy"
+MISSING: Final = "" if shutil.which("prometheus") else "Prometheus is not installed; on Debian: apt install prometheus"
+
+_LABELS = 'instance="a", job="zconsensus"'
+CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
+    "ZconsensusNoQuorum": ({"zconsensus_ready": "1x8 0x40"}, 2, 3),
+    "ZconsensusMemberDown": ({"up": "1x8 0x40"}, 3, 4),
+    "ZconsensusNoSpareVoter": (
+        {"zconsensus_spare_voters": "2x8 0x40", 'zconsensus_members{role="voter"}': "5x99"}, 6, 8,
+    ),
+    "ZconsensusUpgradeHeldBack": (
+        {
+            'zconsensus_problem{kind="upgrade_held_back"}': "1x99",
+            'zconsensus_peer_last_contact_seconds{To="4"}': "0x8 90x90",
+        }, 16, 18,
+    ),
+    "ZconsensusNoLeader": ({"etcd_server_has_leader": "1x8 0x40"}, 3, 4),
+    "ZconsensusManyLeaderChanges": ({"etcd_server_leader_changes_seen_total": "0+0.25x99"}, 3, 8),
+    "ZconsensusMemberLags": ({"zconsensus_peer_lag_entries": "0x8 9000+100x99"}, 7, 12),
+    "ZconsensusMemberExcluded": ({'zconsensus_problem{kind="peer_lost_entries"}': "_x9 1x40"}, 6, 8),
+    "ZconsensusDiskFull": ({'zconsensus_problem{kind="disk_full"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusDiskNearlyFull": (
+        {"zconsensus_disk_free_bytes": "90x8 19x80", "zconsensus_disk_needed_bytes": "10x99"}, 11, 13,
+    ),
+    "ZconsensusStoreFull": (
+        {"zconsensus_store_memory_bytes": "99x8 100x40", "zconsensus_store_quota_bytes": "100x99"}, 2, 3,
+    ),
+    "ZconsensusStoreNearlyFull": (
+        {"zconsensus_store_memory_bytes": "79x8 81x80", "zconsensus_store_quota_bytes": "100x99"}, 11, 13,
+    ),
+    "ZconsensusSharedLimit": ({'zconsensus_problem{kind="leases_near"}': "_x9 1x40"}, 6, 8),
+    "ZconsensusSlowDisk": (
+        {
+            'etcd_disk_wal_fsync_duration_seconds_bucket{le="0.5"}': "0+9x99",
+            'etcd_disk_wal_fsync_duration_seconds_bucket{le="1"}': "0+10x99",
+            'etcd_disk_wal_fsync_duration_seconds_bucket{le="+Inf"}': "0+10x99",
+        }, 9, 12,
+    ),
+    "ZconsensusSlowNetwork": (
+        {
+            'etcd_network_peer_round_trip_time_seconds_bucket{le="0.128"}': "0+9x99",
+            'etcd_network_peer_round_trip_time_seconds_bucket{le="0.256"}': "0+10x99",
+            'etcd_network_peer_round_trip_time_seconds_bucket{le="+Inf"}': "0+10x99",
+        }, 9, 12,
+    ),
+    "ZconsensusEventLoopBlocked": ({"zconsensus_loop_longest_delay_seconds": "0.02x8 0.7x80"}, 11, 13),
+    "ZconsensusRequestsFail": (
+        {
+            'zconsensus_request_duration_seconds_count{operation="put", outcome="ok"}': "0+90x99",
+            'zconsensus_request_duration_seconds_count{operation="put", outcome="failed"}': "0+10x99",
+        }, 4, 7,
+    ),
+    "ZconsensusOverloaded": ({"zconsensus_overload_refusals_total": "0x8 0+1x80"}, 6, 9),
+    "ZconsensusFewDescriptorsLeft": ({"process_open_fds": "10x8 90x80", "process_max_fds": "100x99"}, 6, 8),
+    "ZconsensusCertificateExpires": (
+        {"zconsensus_certificate_expiry_timestamp_seconds": f"{15 * 86400}x8 {13 * 86400}x80"}, 2, 3,
+    ),
+    "ZconsensusBackgroundTaskFails": ({'zconsensus_problem{kind="background_failed"}': "_x9 1x80"}, 6, 8),
+    "ZconsensusSnapshotsFail": ({'zconsensus_problem{kind="snapshot_failed"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusBackupsFail": ({'zconsensus_problem{kind="backup_failed"}': "_x9 1x400"}, 60, 64),
+    "ZconsensusBackupTooOld": (
+        {"zconsensus_backup_timestamp_seconds": "600x500", "zconsensus_backup_interval_seconds": "1200x500"}, 104, 107,
+    ),
+    "ZconsensusCallsFail": ({'zconsensus_problem{kind="calls_fail"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusTasksStuck": ({'zconsensus_problem{kind="tasks_fail"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusScheduleAhead": ({'zconsensus_problem{kind="schedule_ahead"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusSlowMethod": ({'zconsensus_problem{kind="slow_method"}': "_x9 1x80"}, 16, 18),
+    "ZconsensusTooManyCommands": ({'zconsensus_problem{kind="too_many_commands"}': "_x9 1x40"}, 6, 8),
+    "ZconsensusMethodHangs": ({'zconsensus_problem{kind="method_hangs"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusMemberUnfit": ({'zconsensus_problem{kind="unfit"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusDatabaseDamaged": ({'zconsensus_problem{kind="database_damaged"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusReleaseFailed": ({'zconsensus_problem{kind="release_failed"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusMigrationAwaited": ({'zconsensus_problem{kind="migration_awaited"}': "_x9 1x40"}, 3, 4),
+    "ZconsensusVoidEntry": ({'zconsensus_problem{kind="void_entry"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
+}  # fmt: skip
+"""For each alert: input series with a value every 15 seconds, a minute when it is silent, and one when it fires."""
+
+
+def series(name: str) -> str:
+    """Return a series with the labels of a node."""
+    return f"{name[:-1]}, {_LABELS}}}" if name.endswith("}") else f"{name}{{{_LABELS}}}"
+
+
+class AlertRuleTests(SynchronousTestCase):
+    rules = (DEPLOY / "alerts.yml").read_text(encoding="utf-8")
+
+    @pytest.mark.slow
+    def test_each_alert_fires_only_after_its_waiting_period(self) -> None:
+        self.assertEqual(re.findall(r"- alert: (\w+)", self.rules), list(CASES))
+        tests = [
+            {
+                "interval": "15s",
+                "input_series": [{"series": series(name), "values": values} for name, values in inputs.items()],
+                "promql_expr_test": [
+                    {
+                        "expr": f'count(ALERTS{{alertname="{alert}", alertstate="firing"}})',
+                        "eval_time": f"{minute}m",
+                        "exp_samples": samples,
+                    }
+                    for minute, samples in ((silent, []), (firing, [{"labels": "{}", "value": 1}]))
+                ],
+            }
+            for alert, (inputs, silent, firing) in CASES.items()
+        ]
+        path = Path(self.mktemp())
+        # JSON is YAML, too.
+        document = {"rule_files": [str(DEPLOY / "alerts.yml")], "evaluation_interval": "15s", "tests": tests}
+        path.write_text(json.dumps(document), encoding="utf-8")
+        found = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
+        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+
+    if MISSING:
+        test_each_alert_fires_only_after_its_waiting_period.skip = MISSING  # type: ignore[attr-defined]
+
+
+class DashboardTests(SynchronousTestCase):
+    def test_dashboard_uses_only_fields_that_grafana_knows(self) -> None:
+        """Grafana silently ignores unknown fields, so a misspelled one would go unnoticed."""
+        register_default_plugins()
+        dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
+        known = json.loads(JSONEncoder().encode(Dashboard.from_json(dashboard)))
+
+        def compare(ours: Any, theirs: Any, path: str) -> None:
+            if isinstance(ours, dict):
+                self.assertLessEqual(ours.keys(), theirs.keys(), path)
+            if isinstance(ours, dict | list):
+                for at in ours if isinstance(ours, dict) else range(len(ours)):
+                    compare(ours[at], theirs[at], f"{path}.{at}")
+            else:
+                self.assertEqual(ours, theirs, path)
+
+        compare(dashboard, known, "dashboard")
+
+
+@pytest.mark.slow
+class PrometheusTests(ProcessesTestCase):
+    """Runs a cluster as the documentation describes: with TLS, and with Prometheus as a client without permissions."""
+
+    if MISSING:
+        skip = MISSING
+
+    def start(self, application: str) -> None:
+        self.cluster = self.new_cluster(token="t" * 32, application=application)
+        directory = Path(self.cluster.directory)
+        self.cluster.prepare(3)
+        certificates = Path(self.cluster.certificates)
+        CertificateAuthority(str(certificates)).issue({"clients": ["127.0.0.1"]})
+        own = certificates / "clients"
+        token = directory / "token"
+        token.touch(0o600)
+        token.write_text("p" * 32, encoding="ascii")
+        for node in self.cluster.nodes.values():
+            with Path(node.directory, "node.toml").open("a", encoding="utf-8") as config:
+                config.write(f'[tls.client]\ncertificate = "{own}/certificate.pem"\nkey = "{own}/key.pem"\n')
+                config.write(f'[clients.prometheus]\ntoken = "{token}"\n')
+            self.cluster.restart(node.node_id)
+        self.context = ssl.create_default_context(cafile=str(own / "authority.pem"))
+        self.start_prometheus(directory, own / "authority.pem", token)
+
+    def start_prometheus(self, directory: Path, authority: Path, token: Path) -> None:
+        """Run Prometheus with the configuration and the rules of the documentation, but faster."""
+        config = (DEPLOY / "prometheus.yml").read_text(encoding="utf-8")
+        targets = json.dumps([node.client_address for node in self.cluster.nodes.values()])
+        for pattern, value in (
+            (r"(?m)targets: .*$", f"targets: {targets}"),
+            (r"(?m)ca_file: .*$", f"ca_file: {authority}"),
+            (r"(?m)credentials_file: .*$", f"credentials_file: {token}"),
+            (r"scrape_interval: 15s", "scrape_interval: 500ms"),
+            (r"evaluation_interval: 15s", "evaluation_interval: 500ms"),
+        ):
+            config, found = re.subn(pattern, value, config)
+            self.assertEqual(found, 1, pattern)
+        (directory / "prometheus.yml").write_text(config, encoding="utf-8")
+        rules = (DEPLOY / "alerts.yml").read_text(encoding="utf-8")
+        (directory / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 0s", rules), encoding="utf-8")
+        (port,) = free_ports(1)
+        self.url = f"http://127.0.0.1:{port}/api/v1"
+        with Path(directory, "log").open("wb") as log:
+            prometheus = subprocess.Popen(
+                ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series",
+                 f"--web.listen-address=127.0.0.1:{port}"],
+                cwd=directory, stdout=log, stderr=log,
+            )  # fmt: skip
+        self.addCleanup(prometheus.wait)
+        self.addCleanup(prometheus.kill)
+
+    def get(self, path: str) -> Any:
+        """Send a request to Prometheus's API, and return the data in the response."""
+        with urlopen(self.url + path, timeout=WAIT_TIMEOUT) as response:
+            return json.load(response)["data"]
+
+    def query(self, expression: str) -> list[Any]:
+        found: list[Any] = self.get("/query?query=" + quote(expression))["result"]
+        return found
+
+    def firing(self) -> set[str]:
+        return {each["labels"]["alertname"] for each in self.get("/alerts")["alerts"] if each["state"] == "firing"}
+
+    def wait_until(self, what: str, condition: Callable[[], object]) -> None:
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while True:
+            with contextlib.suppress(URLError):  # Prometheus has just been started
+                if condition():
+                    return
+            self.assertLess(time.monotonic(), deadline, what)
+            time.sleep(0.1)
+
+    def send_requests(self) -> None:
+        """Send a write, a read and an invalid request to the cluster."""
+        url = f"https://{self.cluster.nodes[1].client_address}/v1/kv/"
+        headers = {"Authorization": "Bearer " + "t" * 32}
+        for method, key in (("PUT", "key"), ("GET", "key"), ("GET", "")):
+            body = b"value" if method == "PUT" else None
+            with (
+                contextlib.suppress(HTTPError),
+                urlopen(Request(url + key, body, headers, method=method), context=self.context),
+            ):
+                pass
+
+    def check_dashboard(self, is_for_class: bool, send: Callable[[], object]) -> None:
+        """Check the panels of the last row, which is for a class, or all others."""
+        self.wait_until("all members are ready", lambda: self.query("sum(zconsensus_ready) == 3"))
+        dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
+        last_row = max(panel["gridPos"]["y"] for panel in dashboard["panels"] if panel["type"] == "row")
+        empty = {
+            target["expr"].replace("$job", "zconsensus").replace("$__rate_interval", "1m")
+            for panel in dashboard["panels"]
+            for target in panel.get("targets", ())
+            if (panel["gridPos"]["y"] > last_row) == is_for_class
+        }
+        self.assertTrue(empty)
+
+        def all_have_results() -> bool:
+            send()
+            empty.difference_update([each for each in empty if self.query(each)])
+            return not empty
+
+        self.wait_until(f"these queries have a result: {empty}", all_have_results)
+
+    def test_dashboard_shows_the_methods_of_a_class_and_a_bug_fires_an_alert(self) -> None:
+        def send() -> None:
+            url = f"https://{self.cluster.nodes[1].client_address}/v1/calls/add"
+            headers = {"Authorization": "Bearer " + "t" * 32, "Content-Type": "application/json"}
+            with contextlib.suppress(HTTPError):
+                urlopen(Request(url, b'{"number": 7}', headers), context=self.context).close()
+
+        self.start("tests.kits.simulated_nodes.classes:Ledger")
+        self.check_dashboard(True, send)
+        self.wait_until("the bug is reported", lambda: "ZconsensusCallsFail" in self.firing())
+
+    def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
+        self.start("kv")
+        self.check_dashboard(False, self.send_requests)
+        down = {"ZconsensusMemberDown", "ZconsensusNoLeader", "ZconsensusNoQuorum"}
+        self.wait_until("the alerts are silent", lambda: not self.firing() & down)
+        self.cluster.kill(1)
+        self.wait_until("a member is missing", lambda: self.firing() & down == {"ZconsensusMemberDown"})
+        self.cluster.kill(2)
+        self.wait_until("the quorum is lost", lambda: self.firing() >= down)

@@ -1,0 +1,165 @@
+"""Tests of the short programs in ``examples/``, which the documentation shows or names."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import re
+import runpy
+import textwrap
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import DOCS
+from tests.kits.examples import EXAMPLES, PROGRAMS, example
+from tests.kits.simulated_nodes.disasters import back_up, restore
+from tests.kits.simulated_nodes.node_cluster import DiskCluster
+from tests.kits.web.fake_cluster import ClientTestCase
+from zlayer_consensus import Application
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing.simulation import simulate
+
+
+class ExamplesInDocumentationTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.pages = "\n".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*.rst"))
+        self.examples = {name: path.read_text(encoding="utf-8") for name, path in PROGRAMS.items()}
+
+    def test_programs_in_pages_are_exact_copies_of_example_files(self) -> None:
+        """Pages contain copies, because a code host does not render ``literalinclude``."""
+        self.assertNotIn("literalinclude::", self.pages)
+        for block in re.findall(r'(?m)^\.\. code-block:: python\n\n(   """(?:.*\n)(?:\n|   .*\n)+)', self.pages):
+            self.assertIn(textwrap.dedent(block).strip() + "\n", self.examples.values())
+
+    def test_index_names_every_example_once_under_its_folder(self) -> None:
+        index = next(DOCS.rglob("examples.rst")).read_text(encoding="utf-8")
+        folders = re.findall(r"(?m)^``(\w+)/``.*\n((?:   .*\n)+)", index)
+        named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"\* ``(\S+)``", lines)]
+        self.assertTrue(named)
+        self.assertEqual(sorted(named), sorted(PROGRAMS.values()))
+
+    def test_examples_that_pages_name_exist(self) -> None:
+        named = {EXAMPLES / each for each in re.findall(r"\bexamples/([\w/]+\.\w+)", self.pages)}
+        self.assertTrue(named)
+        self.assertEqual(named - set(PROGRAMS.values()), set())
+
+
+class ThreeCoresExampleTests(SynchronousTestCase):
+    def test_raft_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
+        printed = io.StringIO()
+        with contextlib.redirect_stdout(printed):
+            names = runpy.run_path(str(EXAMPLES / "lower_level" / "three_cores.py"))
+        states = names["states"]
+        self.assertEqual(set(states), {1, 2, 3})
+        for state in states.values():
+            self.assertEqual(state, [None, None, b"hello"])
+        leaders = [core for core in names["cores"].values() if core.leads]
+        self.assertEqual(len(leaders), 1)
+        self.assertEqual({core.leader_id for core in names["cores"].values()}, {leaders[0].leader_id})
+        self.assertIn(f"node {leaders[0].leader_id} leads in term 1", printed.getvalue())
+
+
+class SimulationExampleTests(SynchronousTestCase):
+    @pytest.mark.slow
+    def test_seat_application_passes_the_simulator(self) -> None:
+        """Three of four runs must pass, because a run in which too little happens does not count as passed."""
+        names = runpy.run_path(str(EXAMPLES / "lower_level" / "simulation.py"))
+        report = names["simulate"](names["scenario"], seeds=range(1, 5))
+        self.assertGreaterEqual(report.verdicts["passed"], 3)
+
+
+class ExamplesOfTestsTests(SynchronousTestCase):
+    def test_tests_of_the_seats_and_the_shop_pass(self) -> None:
+        names = vars(example("test_seats")) | vars(example("test_flask_seats")) | vars(example("test_shop"))
+        tests = [each for name, each in names.items() if name.startswith("test_")]
+        self.assertTrue(tests)
+        for test in tests:
+            test()
+
+
+class LeasesExampleTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        program = example("leases")
+        self.documents, self.lost = program.Documents, program.LeaseLost
+
+    def test_lease_keeps_its_token_while_it_is_renewed_and_gets_a_larger_one_after_it_has_expired(self) -> None:
+        acquire = self.documents.acquire
+        with Cluster(self.documents) as cluster:
+            first = cluster.propose(acquire("plan", "anna", 30))
+            cluster.propose(acquire("other", "anna", 30))
+            for _ in range(3):
+                cluster.skip(25)
+                self.assertIsNone(cluster.propose(acquire("plan", "bert", 30)))
+                self.assertEqual(cluster.propose(acquire("plan", "anna", 30)), first)
+            cluster.skip(31)
+            self.assertEqual(cluster.propose(acquire("plan", "bert", 30)), first + 2)
+
+    def test_document_is_saved_only_with_the_token_of_its_current_lease(self) -> None:
+        documents = self.documents
+        with Cluster(documents) as cluster:
+            old = cluster.propose(documents.acquire("plan", "anna", 30))
+            cluster.propose(documents.save("plan", "first", old))
+            cluster.skip(31)
+            self.assertRaises(self.lost, cluster.propose, documents.save("plan", "expired", old))
+            cluster.propose(documents.acquire("plan", "bert", 30))
+            self.assertRaises(self.lost, cluster.propose, documents.save("plan", "replaced", old))
+            self.assertEqual(cluster.query(documents.text("plan")), "first")
+
+    def test_restored_cluster_keeps_the_timers_and_repeats_no_token_that_the_backup_lacks(self) -> None:
+        application = Application(self.documents)
+        cluster = DiskCluster(self, application=lambda: (application.make_machine(),))
+        cluster.application = application
+
+        def acquire(name: str, owner: str) -> Any:
+            return cluster.result(cluster.leader().propose(self.documents.acquire(name, owner, 30)))
+
+        leader = cluster.bootstrap(1, 2, 3)
+        acquire("saved", "anna")
+        backup = back_up(cluster, leader)
+        lost = acquire("lost", "anna")
+        restore(cluster, backup, 1, 2, 3, time_ms=1_800_000_000_000)
+        for node_id in (1, 2, 3):
+            cluster.make(node_id)
+        self.assertGreater(acquire("lost", "bert"), lost)
+        self.assertIsNone(acquire("saved", "bert"))
+        cluster.run(31, step=0.05)
+        self.assertGreater(acquire("saved", "bert"), lost)
+
+    @pytest.mark.slow
+    def test_documents_pass_the_simulator(self) -> None:
+        def commands(random: Random, client: int) -> Any:
+            name, documents = random.choice("abc"), self.documents
+            acquire = documents.acquire(name, f"client {client}", random.random())
+            return random.choice([acquire, documents.save(name, "text", random.randint(1, 9)), documents.text(name)])
+
+        self.assertGreater(simulate(self.documents, commands=commands, seeds=range(10)).verdicts["passed"], 6)
+
+
+class RemindersExampleTests(SynchronousTestCase):
+    def test_reminder_is_sent_by_the_new_leader_after_a_crash(self) -> None:
+        program = example("reminders")
+        with Cluster(program.reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:
+            cluster.propose(program.Reminders.remind("tea", 5))
+            cluster.crash(cluster.wait_for_leader())
+            cluster.advance(20.0)
+            with patch("subprocess.run") as run:
+                cluster.run_tasks()
+            self.assertEqual(cluster.pending_tasks(), [])
+        self.assertEqual([each.kwargs["input"] for each in run.call_args_list], ["tea"])
+        self.assertEqual(printed.getvalue().splitlines(), ["due: tea", "due: tea"])
+
+
+class NextNumberExampleTests(ClientTestCase):
+    def test_concurrent_callers_get_different_numbers(self) -> None:
+        next_number = runpy.run_path(str(EXAMPLES / "store" / "next_number.py"))["next_number"]
+        numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
+        self.wait(0)
+        self.assertEqual(sorted(map(self.successResultOf, numbers)), [1, 2, 3])
+
+
+TransportTests: Any = example("test_transport").TcpNetworkTests

@@ -1,0 +1,1 @@
+"""What all nodes and clients have in common: calls, errors and types."""

@@ -1,0 +1,1 @@
+"""Applications and types for tests to replicate."""

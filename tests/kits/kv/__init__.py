@@ -1,0 +1,1 @@
+"""The key-value store: a model of it, its clients, and etcd's messages."""

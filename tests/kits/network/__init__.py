@@ -1,0 +1,1 @@
+"""Real networks on this machine: namespaces, slow links, relays and certificates."""

@@ -1,0 +1,1 @@
+"""Clusters of cores, without nodes around them."""

@@ -1,0 +1,1 @@
+"""Nodes with real sockets and files, most in processes of their own."""

@@ -1,0 +1,57 @@
+"""Clusters of real ``twistd`` processes on this machine."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import tempfile
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, ClassVar
+
+from twisted.trial.unittest import TestCase
+
+from tests.kits.real_nodes.forked_cluster import ForkedCluster
+from tests.kits.system import free_ports
+from zlayer_consensus.tls import PeerTls
+
+from .local_cluster import LocalCluster
+
+__all__ = ["WAIT_TIMEOUT", "ProcessesTestCase", "peer_tls"]
+
+WAIT_TIMEOUT = 60.0
+"""A timeout in seconds for anything that takes a few seconds on an idle machine."""
+
+
+class ProcessesTestCase(TestCase):
+    timeout = 240
+    cluster_type: ClassVar[type[LocalCluster]] = ForkedCluster
+
+    def new_cluster(self, raft: Mapping[str, Any] | None = None, **options: Any) -> LocalCluster:
+        """Make an empty cluster with small segments. Its nodes are stopped at the end of the test."""
+        from twisted.internet import reactor
+
+        directory = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, directory)
+        # Short, but long enough to avoid spurious elections on a busy machine.
+        fast = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 100}
+        storage = {"segment_bytes": 1 << 20}
+        cluster = self.cluster_type(directory, reactor, raft={**fast, **(raft or {})}, storage=storage, **options)
+        self.addCleanup(cluster.close)
+        self.addCleanup(cluster.stop, timeout=0.0)
+        return cluster
+
+
+def peer_tls(cluster: LocalCluster, node_id: int) -> PeerTls:
+    """Return a node's certificate and key, so that a test can call other nodes under its identity."""
+    return PeerTls(*cluster._certificate_files(node_id).values())
+
+
+def adjacent_ports(count: int) -> int:
+    """Return the first of ``count`` consecutive ports that are free."""
+    while True:
+        [first] = free_ports(1)
+        with suppress(OSError):
+            for port in range(first, first + count):
+                socket.create_server(("127.0.0.1", port)).close()
+            return first

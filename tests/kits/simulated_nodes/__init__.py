@@ -1,0 +1,1 @@
+"""Whole nodes on a simulated network and a manual clock."""

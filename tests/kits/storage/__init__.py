@@ -1,0 +1,1 @@
+"""Stores and their files, on simulated and on real disks."""

@@ -1,0 +1,1 @@
+"""The HTTP server and the interface for clients, fake nodes behind them, and clients in front."""

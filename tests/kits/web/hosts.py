@@ -1,0 +1,55 @@
+"""The interface for clients in front of any node, without the rest of a service."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from twisted.web.resource import IResource
+
+from tests.kits.applications.functions import function_application
+from zlayer_consensus import Application, ConsensusConfig, ConsensusNode, Host
+from zlayer_consensus._config.clients import Clients
+from zlayer_consensus.daemon import TimeBudget
+from zlayer_consensus.daemon._api import _resource
+from zlayer_consensus.daemon._api._host import Listener, make_host
+from zlayer_consensus.daemon._api._monitoring._components import Components
+from zlayer_consensus.kv import APPLICATION, KeyValueMachine, KeyValueService
+from zlayer_consensus.kv._setup import set_up
+
+
+def host_of(
+    node: ConsensusNode,
+    application: Application,
+    clock: Any = None,
+    components: Components | None = None,
+    *,
+    config: ConsensusConfig | None = None,
+    allowed_hosts: Iterable[str] = (),
+    clients: Clients | None = None,
+    budget: TimeBudget | None = None,
+) -> Host:
+    """Return the host of a node, after the application's setup. The default clock is the reactor."""
+    if clock is None:
+        from twisted.internet import reactor as clock
+    clients = Clients() if clients is None else clients
+    listener = Listener(node, config or ConsensusConfig(), components or Components(), clients, allowed_hosts, clock)
+    return make_host(application, node, budget or TimeBudget(clock), listener)
+
+
+def store_host(node: ConsensusNode, *arguments: Any, **options: Any) -> tuple[Host, KeyValueService]:
+    """Return the host of a node that runs the store, and the service behind its routes."""
+    stores: list[KeyValueService] = []
+    application = APPLICATION.replace(setup=lambda host: stores.append(set_up(host)))
+    return host_of(node, application, *arguments, **options), stores[0]
+
+
+def client_resource(
+    node: ConsensusNode, machine: object, *arguments: Any, pages: IResource | None = None, **options: Any
+) -> _resource.ClientResource:
+    """Return the root resource: of the store if that is the machine, and else of an application that adds nothing."""
+    application = (
+        APPLICATION if isinstance(machine, KeyValueMachine) else function_application(list[object](), list.append)
+    )
+    host = host_of(node, application, *arguments, **options)
+    return _resource.client_resource(host, pages, host.listener.components.history)

@@ -1,0 +1,150 @@
+"""A leader that gets more commands than it can run, and calls that wait behind one that reaches the time limit."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+from math import inf
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from tests.kits.simulated_nodes.node_cluster import problems_of
+from zlayer_consensus.errors import DeadlineExceeded, Overloaded
+
+RUNS: list[float] = []
+
+
+@dataclass
+class Work(zc.Replicated):
+    done: int = 0
+
+    @zc.command
+    def run(self, seconds: float) -> int:
+        RUNS.append(seconds)
+        spend(seconds)
+        self.done += 1
+        return self.done
+
+    @zc.query
+    def count(self, seconds: float = 0) -> int:
+        spend(seconds)
+        return self.done
+
+
+class OverloadTests(ClassTestCase):
+    def setUp(self) -> None:
+        RUNS.clear()
+        self.leader = self.start(Work, 1, 2, 3)
+        self.follower = self.cluster.followers()[0]
+
+    def outcomes(self, calls: list[Deferred[Any]]) -> Counter[str]:
+        named: list[Deferred[str]] = [
+            each.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__) for each in calls
+        ]
+        names = self.cluster.result(gatherResults(named))
+        return Counter(names)
+
+    def overload(self, node: zc.ConsensusNode, **options: Any) -> None:
+        """Propose commands of 0.2 s for 20 s, six times as many as the leader can run."""
+        calls = []
+        for _ in range(100):
+            calls += [node.propose(Work.run(0.2), **options) for _ in range(6)]
+            self.cluster.run(0.2)
+        self.assertEqual(len(problems_of(self.leader, "too_many_commands")), 1)
+        outcomes = self.outcomes(calls)
+        self.assertEqual(outcomes.keys(), {"ok", "Overloaded"}, outcomes)
+        self.assertGreater(outcomes["ok"], 95)
+        self.assertEqual((len(RUNS), self.query(Work.count())), (outcomes["ok"], outcomes["ok"]))
+
+    def test_leader_goes_on_at_its_capacity_and_refuses_the_other_commands(self) -> None:
+        self.overload(self.leader)
+
+    def test_commands_of_a_follower_succeed_or_are_definitely_refused(self) -> None:
+        self.overload(self.follower)
+
+    def test_commands_of_a_follower_that_are_not_repeated_succeed_or_are_definitely_refused(self) -> None:
+        self.overload(self.follower, retry=False)
+
+    def fill_queue(self) -> list[Deferred[Any]]:
+        calls = [self.leader.propose(Work.run(0.5), retry=False, timeout=60) for _ in range(40)]
+        self.cluster.run(1.6)
+        return calls
+
+    def test_command_is_refused_at_once_only_if_its_own_timeout_is_too_short(self) -> None:
+        calls = self.fill_queue()
+        refused = self.leader.propose(Work.run(0.05), retry=False)
+        self.cluster.run(0.02)
+        self.failureResultOf(refused, Overloaded)
+        self.assertEqual(self.outcomes(calls), {"ok": 40})
+
+    def test_repetition_of_a_waiting_call_is_not_refused(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        self.fill_queue()
+        first = self.leader.propose(Work.run(0.05), session=session, sequence=1, timeout=60)
+        self.cluster.error(self.leader.propose(Work.run(0.05), session=session, sequence=1), DeadlineExceeded)
+        self.assertEqual(self.cluster.result(first), 41)
+
+    def test_follower_that_has_seen_a_refusal_still_repeats_a_call_whose_reply_is_lost(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = self.fill_queue()
+        self.cluster.error(self.follower.propose(Work.run(0)), Overloaded)
+        self.outcomes(calls)
+        link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))
+        link.reply_loss = 1
+        call = self.follower.propose(Work.run(0), timeout=29)
+        self.cluster.run(1)
+        link.reply_loss = 0
+        self.assertEqual(self.cluster.result(call, 10), 42)
+
+    def test_end_of_a_task_is_not_refused(self) -> None:
+        calls = self.fill_queue()
+        ending = Work._zconsensus_end_task("_mail", b"", 0, b"", "")
+        self.cluster.error(self.leader.propose(ending, retry=False), DeadlineExceeded)
+        self.assertEqual(self.outcomes(calls), {"ok": 40})
+
+    def test_command_that_finds_the_queue_empty_runs_however_slow_its_method_has_been(self) -> None:
+        for _ in range(5):
+            self.propose(Work.run(2))
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=0.5)), 6)
+
+    def test_one_slow_call_does_not_get_a_burst_of_quick_ones_refused(self) -> None:
+        self.propose(Work.run(0))
+        self.propose(Work.run(4))
+        self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(300)]), {"ok": 300})
+
+    def test_burst_of_quick_calls_after_a_slow_one_is_not_run_in_small_batches(self) -> None:
+        self.propose(Work.run(1))
+        before = self.leader.metrics().last.index
+        self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(200)]), {"ok": 200})
+        self.assertLessEqual(self.leader.metrics().last.index - before, 2)
+
+    def test_call_that_times_out_behind_a_slow_one_in_its_batch_is_known_not_to_have_run(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = [self.follower.propose(Work.run(seconds), timeout=1, retry=False) for seconds in (2, 0)]
+        self.assertEqual(self.outcomes(calls), {"OutcomeUnknown": 1, "DeadlineExceeded": 1})
+        self.cluster.run(2)
+        self.assertEqual(RUNS, [0, 2])
+
+    def test_call_that_the_worker_has_not_started_at_the_time_limit_runs_in_the_next_batch(self) -> None:
+        spend(6, can_be_interrupted=False)
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=20, retry=False)), 1)
+        self.assertEqual(RUNS, [0])
+
+    def test_call_that_is_known_not_to_have_run_is_not_recorded_as_failed_at_the_time_limit(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        spend(2)
+        self.cluster.error(self.leader.propose(Work.run(0), session=session, sequence=1, timeout=1), DeadlineExceeded)
+        spend(inf)  # the worker skips the call, and stalls before it has reported that
+        self.cluster.run(6)
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), session=session, sequence=1)), 1)
+
+    def test_queries_behind_one_that_reaches_the_time_limit_are_answered(self) -> None:
+        calls = [self.leader.query(Work.count(seconds)) for seconds in [inf, *[0] * 40]]
+        self.assertEqual(self.outcomes(calls), {"CallFailed": 1, "ok": 40})
+
+    def test_commands_behind_one_that_reaches_the_time_limit_run(self) -> None:
+        calls = [self.leader.propose(Work.run(seconds), retry=False) for seconds in [inf, *[0] * 40]]
+        self.assertEqual(self.outcomes(calls), {"CallFailed": 1, "ok": 40})

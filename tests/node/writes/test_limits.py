@@ -1,0 +1,71 @@
+"""Invalid timeouts and excess requests are refused without stopping the node."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
+from tests.node._helpers import OPERATIONS_WITH_TIMEOUT
+from zlayer_consensus.errors import Overloaded
+from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
+
+INVALID_TIMEOUTS: tuple[Any, ...] = (
+    float("inf"),
+    float("nan"),
+    -float("inf"),
+    0,
+    -1.0,
+    86_401,
+    1e300,
+    True,
+    "5",
+    b"5",
+    [1],
+)
+
+
+class TimeoutTests(NodeTestCase):
+    def test_every_operation_refuses_invalid_timeouts(self) -> None:
+        """Leader and follower both return a failed Deferred, and nothing stays pending (H-87)."""
+        before = self.leader.metrics()
+        for node in (self.leader, self.follower):
+            for name, operation in OPERATIONS_WITH_TIMEOUT.items():
+                for timeout in INVALID_TIMEOUTS:
+                    if timeout == 0 and name.startswith("wait"):  # that checks once
+                        continue
+                    with self.subTest(f"{name}, {timeout!r}"):
+                        error = self.failureResultOf(operation(node, timeout), ValueError).value
+                        self.assertIn(repr(timeout), str(error))
+        self.cluster.run(1.0)
+        self.assertEqual(self.leader.metrics().last, before.last)
+        for node in self.cluster.nodes.values():
+            metrics = node.metrics()
+            self.assertEqual((metrics.stopped, metrics.pending_proposals, metrics.pending_reads), (False, 0, 0))
+
+    def test_longest_and_shortest_valid_timeouts_are_accepted(self) -> None:
+        for node in (self.leader, self.follower):
+            for timeout in (86_400, 86_400.0, 1, None):
+                self.cluster.result(node.propose(["set", "key", 1], timeout=timeout))
+                self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout=timeout)), 1)
+            self.cluster.result(node.wait.metrics(lambda metrics: True, timeout=1e-9))
+        self.cluster.error(self.follower.wait.metrics(lambda metrics: False, timeout=1e-9))
+
+
+class ReadLimitTests(NodeTestCase):
+    def test_flood_of_reads_from_non_member_does_not_block_reads_of_members(self) -> None:
+        """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
+        self.cluster.settle()
+        envelope = envelope_from(self.follower, self.leader)
+        non_member = replace(envelope, sender_id=77, sender_incarnation=b"s" * 16, sender_run_id=RunId(1, b"s" * 8))
+        term = self.leader.metrics().term
+        reads = [
+            self.leader.raft_service.handle(non_member, ReadIndexRequest(term, number, lazy=True))
+            for number in range(5000)
+        ]
+        self.failureResultOf(reads.pop(), Overloaded)
+        read = self.leader.raft_service.handle(envelope, ReadIndexRequest(term, 1))
+        self.assertIsInstance(self.cluster.result(read), ReadIndexReply)
+        self.cluster.result(reads[0])
+        for refused in reads:
+            _ = refused.addErrback(lambda failure: failure.trap(Overloaded))

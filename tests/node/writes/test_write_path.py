@@ -1,0 +1,112 @@
+"""What the nodes write and send for a command, and in which order."""
+
+from typing import Any
+
+from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase, parts
+from tests.kits.storage.executor import HeldExecutor
+from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.raft import AppendRequest
+
+
+class WritePathTests(NodeTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.cluster.settle()
+        self.done: list[tuple[int, str]] = []
+        for node in self.cluster.nodes.values():
+            self.watch(node, node._runtime.network, "call")
+            self.watch(node, node._runtime.log_store, "write")
+
+    def watch(self, node: ConsensusNode, part: Any, name: str) -> None:
+        method = getattr(part, name)
+
+        def watched(*args: Any) -> Any:
+            what = next((type(each).__name__ for each in args if isinstance(each, AppendRequest)), name)
+            self.done.append((node.node_id, what))
+            return method(*args)
+
+        self.patch(part, name, watched)
+
+    def test_leader_sends_entry_to_followers_before_writing_it_to_its_log(self) -> None:
+        """Sending first lets the followers write to their disks at the same time as the leader."""
+        self.cluster.result(self.leader.propose(["add", "a", 1], retry=False))
+        mine = [what for node_id, what in self.done if node_id == self.leader.node_id and what != "call"]
+        self.assertEqual(["AppendRequest", "AppendRequest", "write"], mine[:3])
+
+    def test_single_command_costs_one_write_per_node_and_one_message_per_follower(self) -> None:
+        for _ in range(50):
+            self.cluster.result(self.leader.propose(["add", "a", 1], retry=False))
+        self.cluster.settle()
+        for node_id in self.cluster.nodes:
+            self.assertEqual(50, self.done.count((node_id, "write")))
+        self.assertEqual(100, self.done.count((self.leader.node_id, "AppendRequest")))
+
+    def test_commands_of_one_reactor_turn_are_batched(self) -> None:
+        for waiting in [self.leader.propose(["add", "a", 1], retry=False) for _ in range(100)]:
+            self.cluster.result(waiting)
+        self.assertEqual(2, self.done.count((self.leader.node_id, "AppendRequest")))
+        self.assertEqual(3, len([what for _, what in self.done if what == "write"]))
+
+
+class FollowerTests(SynchronousTestCase):
+    """An append carries a new entry, and commits the one before it. The follower's disk is slow."""
+
+    def setUp(self) -> None:
+        self.cluster = DiskCluster(self)
+        self.leader = self.cluster.bootstrap(1, 2, 3)
+        self.follower = self.cluster.followers()[0]
+        self.cluster.settle()
+        self.cluster.run(30)  # the deadlines of the first calls pass
+        self.cluster.step = 0.001
+        self.disk = HeldExecutor()
+        self.addCleanup(self.disk.release_all)
+
+    def append_twice(self) -> int:
+        """Return how many committed entries the follower has not applied while it writes the second one."""
+        follower, store = parts(self.follower), self.cluster.logs[self.follower.node_id]
+        first = self.cluster.result(self.leader.propose_with_index(["add", "a", 1])).index
+        self.cluster.until(lambda: follower.core.durable == first)
+        holding = self.patch(store, "_executor", self.disk)
+        _ = self.leader.propose(["add", "a", 1])
+        self.cluster.until(lambda: not self.disk.idle)
+        holding.restore()
+        self.assertEqual(follower.core.commit_index, first)
+        return follower.core.commit_index - follower.applied.index
+
+    def test_follower_applies_after_its_write_if_nobody_waits(self) -> None:
+        self.assertEqual(self.append_twice(), 1)
+        self.disk.release_all()
+        self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
+
+    def test_follower_applies_with_the_next_heartbeat_if_its_write_hangs(self) -> None:
+        self.append_twice()
+        self.cluster.run(1)
+        self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
+
+    def test_follower_applies_at_once_for_a_subscriber(self) -> None:
+        self.follower.on_state_change(lambda _change: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_its_status(self) -> None:
+        _ = self.follower.wait.metrics(lambda _status: False).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_its_state(self) -> None:
+        _ = parts(self.follower).observers.until_state(lambda: False).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_waiting_query(self) -> None:
+        _ = parts(self.follower).live.wait("query", "any", lambda _: Deferred(), b"").addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_for_a_wait_for_an_index(self) -> None:
+        _ = parts(self.follower).applier.when_applied(1000).addErrback(lambda _stopped: None)
+        self.assertEqual(self.append_twice(), 0)
+
+    def test_follower_applies_at_once_while_commands_are_made_at_it(self) -> None:
+        self.cluster.result(self.follower.propose(["add", "b", 1]))
+        self.cluster.settle()
+        self.assertEqual(self.append_twice(), 0)

@@ -1,0 +1,1 @@
+"""Clusters of real processes, with real sockets, files and threads."""

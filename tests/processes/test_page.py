@@ -1,0 +1,314 @@
+"""The web page in a real browser, with a real cluster."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from selenium.webdriver.support.ui import WebDriverWait
+
+from tests.kits.applications.depot import HOSTILE, Archive, Depot, Parcel
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.web.browser import MISSING, PROGRAMS, start_browser
+from zlayer_consensus import blocking
+from zlayer_consensus._util.histogram import BOUNDS, Histogram
+
+TOKEN = "a-token-for-the-page"
+
+
+class BrowserTestCase(ProcessesTestCase):
+    """There are few tests, because a browser and a cluster take seconds to start."""
+
+    if None in PROGRAMS:
+        skip = MISSING
+
+    def start(self, application: str, size: int) -> None:
+        self.cluster = self.new_cluster(token=TOKEN, application=application)
+        self.cluster.start(size)
+        self.browser = start_browser(self.addCleanup)
+
+    def text(self, element: str) -> str:
+        return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(
+            lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
+        )
+
+    def open(self, node_id: int, verdict: str = "Healthy") -> None:
+        """Opens the page of a node. The browser keeps the token for pages of the same node."""
+        self.browser.get(f"{self.cluster.nodes[node_id].url}/ui/")
+        token = self.browser.find_element("id", "token")
+        self.wait_until(lambda: token.is_displayed() or self.text("verdict") == verdict)
+        if token.is_displayed():
+            token.send_keys(TOKEN + "\n")
+            self.wait_until(lambda: self.text("verdict") == verdict)
+
+
+@pytest.mark.slow
+class DataTests(BrowserTestCase):
+    def press(self, label: str) -> None:
+        buttons = self.browser.find_elements("css selector", "#data button")
+        next(each for each in buttons if each.text == label).click()
+
+    def rows(self, expected: str) -> list[list[str]]:
+        """Returns the cells of the data, once these or the note below them have a text."""
+        self.wait_until(lambda: expected in self.text("data"))
+        rows = "[...document.querySelectorAll('#data tbody tr')]"
+        script = f"return {rows}.map((row) => [...row.cells].map((each) => each.textContent))"
+        return list(self.browser.execute_script(script))
+
+    def client(self, kind: type) -> Any:
+        return self.enterContext(blocking.ApplicationClient(kind, [self.cluster.nodes[1].client_address], token=TOKEN))
+
+    def check_nothing_was_injected(self) -> None:
+        self.assertEqual(self.browser.find_elements("tag name", "img"), [])
+
+    def test_page_shows_fields_timers_and_tasks_as_text_and_only_to_a_client_that_may_read(self) -> None:
+        self.start("tests.kits.applications.depot:Depot", 1)
+        client = self.client(Depot)
+        client.propose(Depot.take(Parcel(address=HOSTILE), 25))
+        self.open(1)
+        client.propose(Depot.announce(HOSTILE))
+        self.wait_until(lambda: "cannot reach" in self.text("task-errors") and "announce" in self.text("methods"))
+        self.assertNotIn("_zconsensus", self.text("details"))
+        self.press("Show the data")
+        self.assertEqual(self.rows("1–3 of 3"), [[HOSTILE, str(2**70 + 1)], ["Köln", "1"], ["", "0"]])
+        self.check_nothing_was_injected()
+        self.press("parcels")
+        self.assertEqual(len(self.rows("1–20 of 25")), 20)
+        self.press("Next")
+        self.assertEqual([key for key, _ in self.rows("21–25 of 25")], ["20", "21", "22", "23", "24"])
+        self.assertFalse(self.browser.find_element("id", "data-next").is_enabled())
+        self.press("Previous")
+        self.rows("1–20 of 25")
+        self.browser.find_element("id", "data-key").send_keys("22\n")
+        [[key, value]] = self.rows("22\t")
+        self.assertEqual((key, json.loads(value)["address"]), ("22", HOSTILE))
+        self.press("Timers, schedules and tasks")
+        calls = {kind: (call, error) for call, kind, _, _, error in self.rows("announce: 1")}
+        self.assertEqual(calls["timer"], (f"announce(address={HOSTILE!r})", ""))
+        self.assertEqual(calls["task"][0], f"_mail(address={HOSTILE!r})")
+        self.assertIn("OSError: cannot reach <img src=x", calls["task"][1])
+        self.check_nothing_was_injected()
+        screen = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+        self.assertEqual(self.browser.execute_script("return document.documentElement.scrollWidth"), 360)
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: self.text("verdict") == "Not connected")
+        self.press("Reload")
+        self.wait_until(lambda: "does not respond" in self.text("data-error"))
+        configuration = Path(self.cluster.nodes[1].directory, "node.toml")
+        configuration.write_text(configuration.read_text().replace('read = [""]\nwrite = [""]', ""))
+        self.cluster.restart(1)
+        self.wait_until(lambda: self.text("verdict") == "Degraded")  # by the task that fails
+        self.open(1, "Degraded")
+        self.press("Show the data")
+        self.wait_until(lambda: "may not read fields" in self.text("data-error"))
+        self.assertNotIn("onerror", self.browser.page_source)
+        self.press("Use another token")
+        self.wait_until(lambda: self.browser.find_element("id", "token").is_displayed())
+
+    def test_page_shows_tables_whatever_their_names(self) -> None:
+        self.start("tests.kits.applications.depot:Archive", 1)
+        self.client(Archive).propose(Archive.fill())
+        self.open(1)
+        self.press("Show the data")
+        self.assertEqual(self.rows("Rows: 1–20")[:4], [["NULL"], ["x'ff'"], [str(2**63 - 1)], [HOSTILE]])
+        self.press("Next")
+        self.assertEqual(self.rows("Rows: 21–24")[-1], ["19"])
+        self.assertNotIn("zconsensus_records", self.text("data"))
+        self.check_nothing_was_injected()
+
+
+@pytest.mark.slow
+class PageTests(BrowserTestCase):
+    def setUp(self) -> None:
+        self.start("kv", 3)
+
+    def leader(self) -> int:
+        """Returns the leader's id, as the page says."""
+        return int(self.text("summary").split()[0].removeprefix("node-"))
+
+    def judge(self, members: list[dict[str, Any]], *quorums: list[int]) -> list[Any]:
+        """Returns health, verdict and remarks for a cluster in which a majority of each quorum is needed."""
+        judged = self.browser.execute_async_script(
+            "const [state, done] = arguments; import('/ui/cluster.js').then((each) => done(each.judge(state)))",
+            {"members": members, "quorums": quorums},
+        )
+        return [judged[key] for key in ("health", "verdict", "remarks")]
+
+    def check_verdicts(self) -> None:
+        """Checks what the page says about cluster states that would take long to set up."""
+
+        def member(node_id: int, role: str = "follower", votes: bool = True, **status: Any) -> dict[str, Any]:
+            replication = {each: {"match_index": 9, "state": "replicate"} for each in (1, 2, 3, 4) if each != node_id}
+            status = {
+                "role": role,
+                "term": 5,
+                "last": {"index": 9},
+                "replication": replication,
+                "problems": [],
+            } | status
+            return {"id": node_id, "name": f"n{node_id}", "votes": votes, "silence": None, "status": status}
+
+        def silent(node_id: int) -> dict[str, Any]:
+            return {**member(node_id), "silence": "no answer"}
+
+        def problem(kind: str, text: str) -> dict[str, Any]:
+            return {"full": kind == "disk_full", "problems": [{"kind": kind, "text": text, "remedy": "act"}]}
+
+        full, late = problem("disk_full", "has a full disk"), problem("not_ready", "is late")
+        lead, two, three = member(1, "leader"), member(2), member(3)
+        for members, health, verdict, remarks in (
+            ([lead, two, three], "good", "Healthy", []),
+            ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
+            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond", "n3 does not respond"]),
+            ([member(1), two, three], "warn", "Electing a leader", []),
+            ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
+            ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
+             ["n3 runs without its data. What to do: see its log, or zconsensus status"]),
+            ([lead, two, member(3, **full)], "warn", "Degraded", ["n3 has a full disk. What to do: act"]),
+            ([lead, member(2, **full), silent(3)], "bad", "Disks full",
+             ["n2 has a full disk. What to do: act", "n3 does not respond"]),
+            ([lead, two, three, member(4, votes=False, **late)], "good", "Healthy",
+             ["n4 is late. What to do: act"]),
+            ([lead, two, member(3, **late)], "warn", "Degraded", ["n3 is late. What to do: act"]),
+        ):  # fmt: skip
+            voters = [each["id"] for each in members if each["votes"]]
+            self.assertEqual(self.judge(members, *filter(None, [voters])), [health, verdict, remarks])
+        for members, remedy in (
+            ([lead, two, silent(3)], "zconsensus doctor"),
+            ([lead, silent(2), silent(3)], "start the others"),
+            ([member(1), two, three], "wait a few seconds"),
+        ):
+            self.assertIn(
+                remedy, self.call("cluster.judge(given[0]).remedy", {"members": members, "quorums": [[1, 2, 3]]})
+            )
+        replacement = [1, 2, 3], [1, 2, 4]
+        self.assertEqual(self.judge([lead, two, silent(3), silent(4)], *replacement)[1], "Degraded")
+        self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum")
+
+    def call(self, script: str, *arguments: Any) -> Any:
+        """Returns the value of an expression, in which ``cluster`` and ``plots`` are these modules of the page."""
+        return self.browser.execute_async_script(
+            "const given = [...arguments], done = given.pop();"
+            "Promise.all([import('/ui/cluster.js'), import('/ui/plots.js')])"
+            f".then(async ([cluster, plots]) => done(await ({script})), (error) => done(`${{error}}`))",
+            *arguments,
+        )
+
+    def check_lag(self) -> None:
+        """A new leader knows nothing of a dead member's log."""
+        replication = {each: {"match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)}
+        members = [
+            {"id": 1, "status": {"role": "leader", "last": {"index": 700}, "replication": replication}},
+            {"id": 2, "status": {"last": {"index": 600}}},
+            {"id": 3, "status": {"last": {"index": 10}}, "silence": "refused"},
+            {"id": 4, "status": None, "silence": "refused"},
+            {"id": 5, "status": {"last": {"index": 650}}, "silence": "another incarnation", "data_lost": True},
+        ]
+        self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
+
+    def check_quantiles(self) -> None:
+        """The page has its own copy of the bounds of the buckets."""
+        estimate = "[0.5, 0.99].map((each) => cluster.quantile(given[0], each))"
+        histogram = Histogram()
+        self.assertEqual(self.call(estimate, histogram.counts), [None, None])
+        for seconds in [0.003] * 80 + [0.1] * 20:
+            histogram.add(seconds)
+        self.assertEqual(self.call(estimate, histogram.counts), [2 + 2 * 50 / 80, 64 + 64 * 19 / 20])
+        for _ in range(2):
+            histogram.add(100.0)
+        self.assertEqual(self.call(estimate, histogram.counts)[1], 1000 * BOUNDS[-1])
+
+    def write(self, node_id: int) -> None:
+        with blocking.KeyValueClient(
+            [self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT
+        ) as client:
+            client.put("key", "value")
+
+    def latency_at(self, fraction: float) -> str:
+        """Points at the plot of latencies, and returns its readout."""
+        script = """
+            const area = document.querySelector('#latency .u-over'), box = area.getBoundingClientRect();
+            const place = {clientX: box.left + arguments[0] * box.width, clientY: box.top + 5, movementX: 1};
+            area.dispatchEvent(new MouseEvent('mousemove', {...place, bubbles: true}));
+            return document.querySelector('#latency .value').textContent"""
+        return str(self.browser.execute_script(script, fraction))
+
+    def check_member_names(self) -> None:
+        for line, shown in (
+            ("node 1 follows node 12 in term 1", "a follows b in term 1"),
+            ("Node 1 (a) at h:1 is a voter now. Voters: 1, 7, 12", "a at h:1 is a voter now. Voters: a, 7, b"),
+            ("node 7 (gone) was removed; node 1 (of 3) stays", "node 7 (gone) was removed; a (of 3) stays"),
+        ):
+            self.assertEqual(self.call("cluster.withNames(given[0], new Map([[1, 'a'], [12, 'b']]))", line), shown)
+
+    def check_labels_fit(self) -> None:
+        """Labels end at the axis, so they are clipped if they are wider than the space before it."""
+        margin = self.call("""(async () => {
+            const figure = document.getElementById('latency').cloneNode(true);
+            figure.querySelector('.plot').replaceChildren();
+            document.getElementById('plots').append(figure);
+            const context = figure.ownerDocument.createElement('canvas').getContext('2d');
+            context.font = '11px system-ui, sans-serif';
+            new plots.Plot(figure, {least: 10, show: () => '', scale: () => '8888 ms'})
+                .add(1, new Map([['accent', 5]]));
+            await new Promise(requestAnimationFrame);
+            const left = figure.querySelector('.u-over').offsetLeft;
+            figure.remove();
+            return left - context.measureText('8888 ms').width;
+        })()""")
+        self.assertGreaterEqual(margin, 5)
+
+    def test_page_shows_cluster_state_and_switches_to_another_node_when_its_node_is_killed(self) -> None:
+        """One browser session covers the whole page, including the token prompt, the plots and the phone layout."""
+        self.open(1)
+        leader = self.leader()
+        self.assertEqual(self.text("members").count("follower"), 2)
+        self.assertEqual([each.text for each in self.browser.find_elements("css selector", "td.version")], ["1"] * 3)
+        shown = (
+            "Application at node-1 Revision 1 Compacted revision 1 Keys 0 Leases 0 Watches 0 Memory 0 B Quota 1.1 GB"
+        )
+        self.assertEqual(" ".join(self.text("application-status").split()), shown)
+        # A slow start has more events than the page shows at first.
+        self.browser.execute_script("document.getElementById('more-events').click()")
+        self.wait_until(lambda: f"node-{leader} is leader in term" in self.text("events"))
+        messages = [line["message"] for line in self.browser.get_log("browser")]
+        self.assertEqual([each for each in messages if " 401 " not in each], [])
+
+        self.check_verdicts()
+        self.check_lag()
+        self.check_quantiles()
+        self.check_member_names()
+        self.check_labels_fit()
+        # For long enough that a sample of each member's history lies between two writes.
+        for _ in range(5):
+            self.write(leader)
+            time.sleep(1)
+        self.open(leader)
+        self.cluster.kill(leader)
+        self.wait_until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
+        self.assertNotEqual(self.leader(), leader)
+        self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))
+        sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
+        self.assertTrue(any("X-ZLayer-Cluster" in each.get("request", {}).get("headers", ()) for each in sent))
+        self.assertIn(f"node-{leader} does not respond", self.text("remarks"))
+        self.assertRegex(self.text("remedy"), "^What to do: .*zconsensus doctor")
+        # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
+        self.open(self.leader(), "Degraded")
+        self.wait_until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
+        # The writes were made before this page was opened, and before their leader died.
+        self.assertRegex(" ".join(self.latency_at(at / 100) for at in range(1, 100)), r"[\d.]+ · [\d.]+ m?s")
+
+        screen = {"width": 360, "height": 740, "deviceScaleFactor": 1, "mobile": True}
+        self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
+        self.assertEqual(self.browser.execute_script("return document.documentElement.scrollWidth"), 360)
+        members, plots = (self.browser.find_element("id", each).location["y"] for each in ("members", "plots"))
+        self.assertLess(members, plots)

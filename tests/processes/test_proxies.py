@@ -1,0 +1,99 @@
+"""The configurations of docs/howto/proxies.rst, in real HAProxy and nginx, in front of real nodes with TLS."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+from twisted.internet import reactor as _reactor
+from twisted.internet.task import deferLater
+
+from tests import DOCS
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.system import free_ports
+from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.tls import ClientTls
+
+reactor: Any = _reactor
+
+TOKEN = "a-token-for-the-proxies"
+HAPROXY, NGINX = (shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin") for name in ("haproxy", "nginx"))
+NGINX_MAIN = """\
+daemon off;
+master_process off;
+pid nginx.pid;
+events {}
+http {
+    access_log off;
+    client_body_temp_path body;
+    proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi;
+    uwsgi_temp_path uwsgi;
+    scgi_temp_path scgi;
+    include nginx.conf;
+}
+"""
+
+
+@pytest.mark.slow
+class ProxyTests(ProcessesTestCase):
+    if not HAPROXY or not NGINX:
+        skip = "needs HAProxy and nginx; Debian has them: apt-get install haproxy nginx-light"
+
+    def setUp(self) -> None:
+        self.cluster = self.new_cluster(token=TOKEN)
+        self.cluster.prepare(3)
+        self.directory, certificates = Path(self.cluster.directory), Path(self.cluster.certificates)
+        self.files = certificates / "node-1"
+        for node_id, node in self.cluster.nodes.items():
+            files = (f'{kind} = "{certificates}/node-{node_id}/{kind}.pem"\n' for kind in ("certificate", "key"))
+            with open(Path(node.directory, "node.toml"), "a", encoding="utf-8") as file:
+                file.write("[tls.client]\n" + "".join(files))
+            self.cluster.restart(node_id)
+
+    def start_proxy(self, name: str, *command: object) -> KeyValueClient:
+        """Starts a proxy with the file of the documentation, and returns a client that knows only the proxy."""
+        address = f"127.0.0.1:{free_ports(1)[0]}"
+        text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address)
+        for node_id, node in self.cluster.nodes.items():
+            text = text.replace(f"10.0.0.{node_id}:8001", node.client_address)
+        for folder in ("/etc/nginx/zconsensus", "/etc/zconsensus"):
+            text = text.replace(folder, str(self.files))
+        (self.directory / name).write_text(text)
+        process = subprocess.Popen([str(each) for each in command], cwd=self.directory)
+        self.addCleanup(process.wait)
+        self.addCleanup(process.kill)
+        tls = ClientTls(str(self.files / "authority.pem"))
+        client = KeyValueClient(reactor, [address], discover=False, tls=tls, token=TOKEN, timeout=WAIT_TIMEOUT)
+        self.addCleanup(client.close)
+        return client
+
+    async def test_writes_scans_and_backups_succeed_through_proxies_and_writes_survive_leader_failure(self) -> None:
+        (self.directory / "main.conf").write_text(NGINX_MAIN)
+        clients = {
+            b"haproxy": self.start_proxy("haproxy.cfg", HAPROXY, "-db", "-f", "haproxy.cfg"),
+            b"nginx": self.start_proxy("nginx.conf", NGINX, "-p", self.directory, "-c", "main.conf", "-e", "stderr"),
+        }
+        large = os.urandom(1_000_000)
+        for name, client in clients.items():
+            keys = [name + each for each in (b"//a", b"/./b", b"/c%2F?", b"/\xff")]
+            for key in keys:
+                await client.put(key, large)
+            self.assertEqual(
+                [(each.key, each.value == large) async for each in client.scan(name)],
+                [(each, True) for each in sorted(keys)],
+            )
+            chunks: list[bytes] = []
+            await client.backup(chunks.append)
+            self.assertGreater(sum(map(len, chunks)), 4 * len(large))
+        while (leader := (await clients[b"nginx"].status()).leader_id) is None:
+            await deferLater(reactor, 0.1)
+        for version in range(1, 11):
+            if version == 5:
+                self.cluster.kill(leader)
+            for name, client in clients.items():
+                self.assertEqual((await client.put(name, b"")).version, version)

@@ -1,0 +1,138 @@
+"""Short versions of the scenarios with real processes. ``make acceptance`` runs them at full length."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tempfile
+from collections.abc import Mapping
+from typing import Any
+
+import pytest
+from twisted.trial.unittest import SkipTest, TestCase
+
+from tests.kits.real_nodes.forked_cluster import ForkedCluster
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from zlayer_consensus.errors import ProposalTooLarge
+
+from . import full_disks, interrupted_transfer, kill_all, large_log, memory, responses, snapshot_load, torture
+from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE, Harness
+from ._timers import APPLICATIONS
+from .catch_up import CatchUp, settings
+from .stopped import StoppedFollower, StoppedLeader
+
+# With these settings, even a few writes cause snapshots and purges.
+FREQUENT_SNAPSHOTS = {**kill_all.RAFT, "snapshot_logs_since_last": 100, "max_in_snapshot_log_to_keep": 20}
+
+
+@pytest.mark.slow
+class ScenarioTests(TestCase):
+    """Short runs of the acceptance scenarios, each of which raises an exception if a guarantee is violated."""
+
+    # Seconds. Each test takes less than 20 on an idle machine, but much longer on a busy one.
+    timeout = 600
+
+    def harness(
+        self,
+        raft: Mapping[str, Any],
+        storage: Mapping[str, Any] = STORAGE,
+        application: str = "kv",
+        make_cluster: type[ForkedCluster] = ForkedCluster,
+    ) -> Harness:
+        from twisted.internet import reactor
+
+        directory = tempfile.mkdtemp()
+        self.addCleanup(shutil.rmtree, directory)
+        cluster = make_cluster(directory, reactor, raft=raft, storage=storage, application=application)
+        self.addCleanup(cluster.stop)
+        harness = Harness(cluster, reactor, 1, lambda text: None)
+        self.addCleanup(lambda: self._close(harness))
+        return harness
+
+    async def _close(self, harness: Harness) -> None:
+        await harness.close()
+        await harness.cluster.close()
+
+    async def test_acknowledged_writes_survive_killing_all_nodes_at_once(self) -> None:
+        """No acknowledged write is lost or applied twice (J-80, J-101)."""
+        await kill_all.KillAll(self.harness(FREQUENT_SNAPSHOTS), rounds=1, writers=6, acks=200).run()
+
+    async def test_suspended_follower_does_not_disrupt_the_leader_when_it_resumes(self) -> None:
+        """A follower whose election timer expired while it was suspended must not raise the term (H-10)."""
+        await StoppedFollower(self.harness(LONG_TIMEOUTS), seconds=4).run()
+
+    async def test_suspended_leader_serves_no_stale_reads_when_it_resumes(self) -> None:
+        """A leader that resumes does not know yet that another node has become the leader and accepted writes."""
+        await StoppedLeader(self.harness(SHORT_TIMEOUTS), seconds=4).run()
+
+    async def test_lagging_and_new_nodes_catch_up_by_snapshot(self) -> None:
+        """A node needs a snapshot if every other node has purged the entries that it lacks."""
+        await CatchUp(self.harness(settings(600)), entries=600, writers=12, keys=5).run()
+
+    async def test_snapshots_under_write_load_cause_no_leader_change(self) -> None:
+        """Snapshots are taken, sent and installed while writes continue."""
+        harness = self.harness(snapshot_load.settings())
+        # Timing is not checked, because other tests may run at the same time.
+        await snapshot_load.SnapshotLoad(harness, keys=5_000, rounds=1, strict=False).run()
+
+    async def test_interrupted_snapshot_transfers_complete(self) -> None:
+        """A transfer resumes if the receiver was suspended, and starts over if either side was killed."""
+        harness = self.harness({**interrupted_transfer.RAFT, "_snapshot_chunk_bytes": 8 << 10})
+        await interrupted_transfer.InterruptedTransfer(harness, keys=5_000, stopped=2.0).run()
+
+    async def test_requests_are_forwarded_limited_in_size_and_applied_once_despite_failures(self) -> None:
+        """
+        Clients use every node, send oversized proposals, retry after a leader crash, and ask a wiped node (H-29, S-19).
+        """
+        await responses.run(self.harness(responses.RAFT))
+
+    async def test_nodes_with_full_disks_serve_reads_and_recover_when_keys_are_deleted(self) -> None:
+        """A cluster recovers from full disks without a restart of any node (S-10, S-11)."""
+        harness = self.harness(full_disks.RAFT)
+        try:
+            disks = full_disks.SmallDisks(harness.cluster.directory, 3, 16 << 20)
+        except PermissionError as error:
+            raise SkipTest(str(error)) from error
+        self.addCleanup(disks.unmount)
+        self.addCleanup(lambda: harness.kill(harness.running))
+        await full_disks.FullDisks(harness, rounds=1).run()
+
+    async def test_node_with_a_large_log_starts_with_little_memory(self) -> None:
+        """A node does not read all of its segments when it starts."""
+        messages: list[str] = []
+        harness = self.harness(large_log.RAFT, STORAGE, large_log.APPLICATION)
+        harness.report = messages.append
+        await large_log.LargeLog(harness, 50_000, STORAGE["segment_bytes"]).run()
+        self.assertIn("start 2: ready", messages[-1])
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+    async def test_memory_does_not_grow_while_clients_and_members_join_and_leave(self) -> None:
+        await memory.MemorySoak(self.harness(memory.RAFT, make_cluster=memory.FreezingCluster), rounds=2).run()
+
+    async def test_random_process_faults_cause_no_lost_writes_or_stale_reads(self) -> None:
+        """Nodes are killed, suspended and restarted at random while clients write and read."""
+        await torture.Torture(self.harness(torture.RAFT), seconds=8, writers=2, readers=3).run()
+
+    async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_blocking_clients(self) -> None:
+        await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="blocking").run()
+
+    async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_asyncio_clients(self) -> None:
+        await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="asyncio").run()
+
+    async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
+        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
+
+    async def test_random_process_faults_neither_lose_nor_double_the_commands_of_a_database(self) -> None:
+        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["sqlite"]), seconds=8).run()
+
+
+class OversizedProposalTests(NodeTestCase):
+    def test_oversized_proposal_is_refused_at_every_node_and_not_appended(self) -> None:
+        before = self.leader.metrics().last
+        for node in self.cluster.nodes.values():
+            error = self.cluster.error(node.propose(["set", "key", bytes(5_000_000)], retry=False), ProposalTooLarge)
+            self.assertEqual(error.limit, 1544 << 10)
+            self.assertGreater(error.size, 5_000_000)
+            self.assertIn(str(1544 << 10), str(error))
+        self.cluster.run(1.0)
+        self.assertEqual(self.leader.metrics().last, before)

@@ -1,0 +1,114 @@
+"""Benchmark applications that propose commands in their node's process, like a program that embeds a node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from twisted.python.failure import Failure
+from twisted.web.iweb import IRequest
+from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
+
+import zlayer_consensus as zc
+from tests.kits.applications.configured import Total
+
+from ._outstanding import COMMAND, Outstanding
+
+__all__ = ["Bucket", "Run", "Verdict", "application", "limiter", "raw"]
+
+_RETRY_SECONDS = 0.5
+
+
+class Run(Resource):
+    """POST ``[outstanding, seconds]`` proposes for this time, and responds with the summary.
+
+    A command that fails is proposed again, and counted as ``failed``.
+
+    POST ``[number]`` proposes ``Limiter.fill`` with that number.
+    """
+
+    isLeaf = True
+
+    def __init__(self, command: Callable[[], Any], node: Any) -> None:
+        super().__init__()
+        self._command = command
+        self._node = node
+
+    def render_POST(self, request: IRequest) -> int:
+        count, *seconds = json.load(request.content)
+
+        def respond(summary: dict[str, float]) -> None:
+            request.write(json.dumps(summary).encode())
+            request.finish()
+
+        if not seconds:
+            self._node.propose(Limiter.fill(count)).addCallback(lambda _: respond({"count": count}))
+            return NOT_DONE_YET
+        failed = 0
+
+        def propose(applied: Callable[[], None]) -> None:
+            self._node.propose(self._command(), retry=True).addCallbacks(
+                lambda _: applied(), retry, errbackArgs=(applied,)
+            )
+
+        def retry(_: Failure, applied: Callable[[], None]) -> None:
+            nonlocal failed
+            failed += 1
+            self._node.clock.callLater(_RETRY_SECONDS, propose, applied)
+
+        Outstanding(propose, count, seconds[0], lambda summary: respond(summary | {"failed": failed}))
+        return NOT_DONE_YET
+
+
+@dataclass
+class Counter(zc.Replicated):
+    """Counts commands, as the class for PySyncObj does."""
+
+    count: int = 0
+    length: int = 0
+
+    @zc.command
+    def add(self, command: bytes) -> int:
+        self.count += 1
+        self.length += len(command)
+        return self.count
+
+
+@dataclass(frozen=True)
+class Verdict:
+    allowed: bool
+    left: float
+
+
+@dataclass
+class Bucket:
+    tokens: float
+    updated: int
+    hits: int = 0
+
+
+@dataclass
+class Limiter(zc.Replicated):
+    buckets: dict[str, Bucket] = field(default_factory=lambda: {"user": Bucket(1e9, 0)})
+
+    @zc.command
+    def hit(self, key: str, cost: int = 1) -> Verdict:
+        bucket = self.buckets[key]
+        bucket.tokens -= cost
+        return Verdict(bucket.tokens > 0, bucket.tokens)
+
+    @zc.command
+    def fill(self, count: int) -> None:
+        """Add so many buckets."""
+        first = len(self.buckets)
+        self.buckets |= {f"user-{n}": Bucket(n / 3, 1000 * n, n) for n in range(first, first + count)}
+
+
+application = zc.Application(Counter, resource=partial(Run, lambda: Counter.add(COMMAND)))
+limiter = zc.Application(Limiter, resource=partial(Run, lambda: Limiter.hit("user", 2)))
+raw = zc.Application(Total, types=zc.declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
+"""A state machine whose commands are bytes, and need no conversion."""

@@ -1,0 +1,120 @@
+"""Budgets for the Python function calls that a call costs, which unlike times are the same in every run.
+
+A count has the calls that the package makes or receives, in the client and in all three nodes. It leaves out the test
+kit, and what libraries do inside. To print the present counts, with budgets to copy into this file::
+
+    .venv/bin/python -m tests.project.test_function_calls
+
+A budget is a tenth above its count. Lower it when the count falls, and raise it only for a good reason.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+import pytest
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.web.client import Agent, HTTPConnectionPool
+
+import zlayer_consensus
+from zlayer_consensus import Replicated, command, kv, query
+from zlayer_consensus.testing import Cluster
+
+PYTHON = 3, 11
+BUDGETS = {
+    # The kind of call, and how many are made at once: the function calls for each.
+    ("put", 1): 1556,
+    ("put", 256): 453,
+    ("get", 1): 869,
+    ("get", 256): 224,
+    ("command", 1): 1490,
+    ("command", 256): 309,
+    ("query", 1): 614,
+    ("query", 256): 116,
+}
+
+
+@dataclass
+class Counter(Replicated):
+    value: int = 0
+
+    @command
+    def add(self, amount: int) -> int:
+        self.value += amount
+        return self.value
+
+    @query
+    def read(self) -> int:
+        return self.value
+
+
+@contextmanager
+def caller(kind: str) -> Iterator[tuple[Cluster[Any, Any, Any], Callable[[], Deferred[Any]]]]:
+    """Yield a cluster, and a function that makes one call at its leader: over HTTP for the store."""
+    if kind in ("command", "query"):
+        with Cluster(Counter) as counters:
+            node = counters.node()
+            yield counters, lambda: node.propose(Counter.add(1)) if kind == "command" else node.query(Counter.read())
+        return
+    with Cluster(kv.APPLICATION) as store:
+        network, _, _ = store._client_arguments(None)
+        pool = HTTPConnectionPool(store.clock)
+        agent = Agent.usingEndpointFactory(store.clock, network, pool)
+        client = kv.KeyValueClient(store.clock, [store.node().client_address], agent=agent)
+        store.wait(client.put("key", "value"))
+        yield store, lambda: client.put("key", "value") if kind == "put" else client.get("key")
+        store.wait(client.close())
+
+
+@cache
+def is_product(filename: str) -> bool:
+    package, parents = Path(zlayer_consensus.__file__).parent, Path(filename).parents
+    return package in parents and package / "testing" not in parents
+
+
+def count(kind: str, at_once: int) -> int:
+    """Return the function calls for each of several calls that are made at once."""
+    calls = 0
+
+    def profile(frame: FrameType, event: str, _argument: object) -> None:
+        nonlocal calls
+        if event == "call":
+            calls += is_product(frame.f_code.co_filename) or is_product((frame.f_back or frame).f_code.co_filename)
+
+    with caller(kind) as (cluster, call):
+
+        async def repeat(times: int) -> None:
+            for _ in range(times):
+                await gatherResults([call() for _ in range(at_once)])
+
+        rounds = 30 if at_once == 1 else 2
+        cluster.wait(repeat(rounds))  # opens sessions and connections, and fills caches
+        gc.collect()  # or the finalizers of other tests would count
+        before = sys.getprofile()
+        sys.setprofile(profile)
+        try:
+            cluster.wait(repeat(rounds))
+        finally:
+            sys.setprofile(before)
+    return calls // (rounds * at_once)
+
+
+@pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="each version of Python has other counts")
+@pytest.mark.parametrize(("kind", "at_once"), BUDGETS)
+def test_call_stays_within_its_budget_of_function_calls(kind: str, at_once: int) -> None:
+    calls, budget = count(kind, at_once), BUDGETS[kind, at_once]
+    assert calls <= budget, f"a {kind} costs {calls} function calls with {at_once} at once, and its budget is {budget}"
+
+
+if __name__ == "__main__":
+    for case, present in BUDGETS.items():
+        found = count(*case)
+        print(f'    ("{case[0]}", {case[1]}): {found + found // 10},  # the count is {found}, the budget was {present}')

@@ -1,0 +1,287 @@
+"""Tests for the project's layout: twistd's plugin discovery, and rules that no linter checks."""
+
+import ast
+import importlib
+import re
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests import DOCS, ROOT
+
+PACKAGE = ROOT / "zlayer_consensus"
+PLUGINS = ROOT / "twisted" / "plugins"
+PLUGIN = PLUGINS / "zlayer_consensus_plugin.py"
+
+# Prints a line of its own, in case a module prints something when it is imported.
+REPORT_REACTOR_MODULES = """
+import sys
+print("loaded:", *sorted({"klein", "twisted.internet.reactor"} & set(sys.modules)))
+"""
+
+
+@cache
+def modules(directory: Path) -> dict[str, ast.Module]:
+    """Returns the syntax tree of every module under a directory, by its path in the project."""
+    paths = sorted(directory.rglob("*.py"))
+    return {str(path.relative_to(ROOT)): ast.parse(path.read_text(encoding="utf-8"), str(path)) for path in paths}
+
+
+def tearDownModule() -> None:
+    """Drop the trees, whose many objects would slow down the garbage collections of later tests."""
+    modules.cache_clear()
+
+
+def imports(path: str, tree: ast.Module) -> Iterator[tuple[int, str]]:
+    """Yields line and full name of everything that a module imports, inside functions too."""
+    packages = Path(path).parent.parts
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from ((node.lineno, alias.name) for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            # One dot is the package of the module itself, and each further dot is one package up.
+            start = packages[: len(packages) - node.level + 1] if node.level else ()
+            origin = ".".join([*start, node.module] if node.module else start)
+            yield from ((node.lineno, f"{origin}.{alias.name}") for alias in node.names)
+
+
+def public_interface() -> dict[str, set[str]]:
+    """Returns the public names of every module that has no underscore in its path. Three modules are programs."""
+    programs = ("daemon.service", "testing.pytest_plugin", "testing.simulate")
+    found = {}
+    for path in modules(PACKAGE):
+        name = path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+        if "._" not in name and not name.endswith(programs):
+            module = importlib.import_module(name)
+            own = (each for each, value in vars(module).items() if getattr(value, "__module__", "") == name)
+            found[name] = {each for each in getattr(module, "__all__", own) if not each.startswith("_")}
+    return found
+
+
+def is_inside(name: str, package: str) -> bool:
+    """Says whether a dotted name is a package or something in it."""
+    return name == package or name.startswith(package + ".")
+
+
+def run_python(program: str) -> str:
+    """Runs a program in a new interpreter that finds the project, and returns what it printed."""
+    preamble = f"import sys; sys.path.insert(0, {str(ROOT)!r})\n"
+    done = subprocess.run(
+        [sys.executable, "-c", preamble + program], capture_output=True, text=True, timeout=60, check=False
+    )
+    if done.returncode != 0:
+        raise AssertionError(f"exit code {done.returncode}: {done.stderr}")
+    return done.stdout
+
+
+class PluginTests(SynchronousTestCase):
+    def test_plugin_directories_are_not_packages(self) -> None:
+        """Twisted silently skips a plugin directory that has an ``__init__.py``, or whose parent has one."""
+        self.assertEqual(list((ROOT / "twisted").rglob("__init__.py")), [])
+
+    def test_plugin_directory_contains_only_the_plugin(self) -> None:
+        found = [path.name for path in PLUGINS.glob("*.py")]
+        self.assertEqual(found, [PLUGIN.name])
+
+    def test_plugin_module_only_defines_a_service_maker(self) -> None:
+        """Every ``twistd`` in the environment imports the plugin, so it must not import this package."""
+        docstring, imported, assigned = ast.parse(PLUGIN.read_text(encoding="utf-8")).body
+        self.assertIsInstance(docstring, ast.Expr)
+        self.assertEqual(ast.unparse(imported), "from twisted.application.service import ServiceMaker")
+        assert isinstance(assigned, ast.Assign) and isinstance(assigned.value, ast.Call)
+        self.assertEqual(ast.unparse(assigned.value.func), "ServiceMaker")
+        arguments = [ast.literal_eval(argument) for argument in assigned.value.args]
+        self.assertEqual(arguments[1], "zlayer_consensus.daemon.service")
+        self.assertEqual(arguments[3], "zconsensus")
+
+    def test_importing_the_plugin_does_not_install_a_reactor(self) -> None:
+        """``twistd --reactor`` fails if a reactor is already installed, and importing Klein installs one."""
+        printed = run_python("import twisted.plugins.zlayer_consensus_plugin" + REPORT_REACTOR_MODULES)
+        self.assertEqual(printed.strip(), "loaded:")
+
+    def test_importing_the_package_does_not_install_a_reactor(self) -> None:
+        """An application that embeds a node can still choose its reactor after importing the package."""
+        self.assertEqual(run_python("from zlayer_consensus import *" + REPORT_REACTOR_MODULES).strip(), "loaded:")
+
+    def test_twistd_finds_the_plugin(self) -> None:
+        printed = run_python(
+            "from twisted.application.service import IServiceMaker\n"
+            "from twisted.plugin import getPlugins\n"
+            "print([maker.module for maker in getPlugins(IServiceMaker) if maker.tapname == 'zconsensus'])\n"
+        )
+        self.assertEqual(printed.strip(), "['zlayer_consensus.daemon.service']")
+
+
+class CommandImportTests(SynchronousTestCase):
+    def test_key_value_commands_do_not_import_the_node(self) -> None:
+        """Scripts run these commands often, and importing the node takes longer than most requests."""
+        printed = run_python(
+            "import sys\n"
+            "from zlayer_consensus.cli import program\n"
+            "program(['get', '--help'], standalone_mode=False)\n"
+            "print(*sorted({name.split('.')[1] for name in sys.modules if name.startswith('zlayer_consensus.')}))\n"
+        )
+        loaded = set(printed.splitlines()[-1].split())
+        self.assertIn("client", loaded)
+        light = {"cli", "client", "errors", "kv", "status", "tls", "types", "web"}  # of kv, not the state machine
+        self.assertEqual({name for name in loaded if name[0] != "_"} - light, set())
+
+    def test_no_command_imports_modules_that_only_a_running_node_needs(self) -> None:
+        """Even the commands that read a configuration file, a log or a backup do not import the node."""
+        printed = run_python(
+            "import sys\n"
+            "from importlib import import_module\n"
+            "from zlayer_consensus.cli._program import _COMMANDS\n"
+            "for module, _ in _COMMANDS.values():\n"
+            "    import_module(f'zlayer_consensus.cli.{module}')\n"
+            "import zlayer_consensus.daemon._config._parser\n"
+            "print(*sys.modules)\n"
+        )
+        node_only = ("daemon._api", "network", "node._node", "node._parts", "raft._core", "storage._log._store")
+        loaded = set(printed.split())
+        self.assertEqual([name for name in node_only if f"zlayer_consensus.{name}" in loaded], [])
+
+
+class ApplicationImportTests(SynchronousTestCase):
+    def test_node_and_client_of_another_application_import_nothing_of_the_store(self) -> None:
+        printed = run_python(
+            "import runpy, sys, tempfile\n"
+            "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
+            "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
+            f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedded' / 'counter.py')!r})['Counter']\n"
+            "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
+            "with tempfile.TemporaryDirectory() as data:\n"
+            "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"
+            "        print(node.propose(counter.add(5)), aio.Node.__name__, aio.ApplicationClient.__name__)\n"
+            "        blocking.ApplicationClient(counter, [client]).close()\n"
+            "print(*(name for name in sys.modules if name.startswith('zlayer_consensus.kv')))\n"
+        )
+        self.assertEqual(printed.split(), ["5", "Node", "ApplicationClient"])
+
+
+class PublicNameTests(SynchronousTestCase):
+    def test_public_names_are_those_of_the_list(self) -> None:
+        """Every public name has to be maintained, so adding one to ``tests/project/public_names.txt`` is a decision."""
+        listed: dict[str, set[str]] = {}
+        for block in (ROOT / "tests" / "project" / "public_names.txt").read_text(encoding="utf-8").split("\n\n"):
+            package, *names = block.split()
+            listed[package.removesuffix(":")] = set(names)
+        found = public_interface()
+        self.assertEqual(found.keys(), listed.keys())
+        self.assertEqual({package: wrong for package in found if (wrong := found[package] ^ listed[package])}, {})
+
+
+class ConventionTests(SynchronousTestCase):
+    def test_documentation_never_installs_the_project_from_a_package_index(self) -> None:
+        """The project is not on a package index, so anybody could register its name there."""
+        by_name = re.compile(r"\binstall\b[^\n`]* [\"']?zlayer[-_]consensus(?![-\w]| in /srv)")
+        for path in [ROOT / "README.md", *DOCS.rglob("*.rst"), *DOCS.glob("deploy/*"), *PACKAGE.rglob("*.py")]:
+            self.assertNotRegex(path.read_text(encoding="utf-8"), by_name, path.name)
+
+    def test_public_modules_classes_and_functions_have_docstrings(self) -> None:
+        """Private modules are checked too, because their packages re-export their public names."""
+        missing = []
+        for path, tree in modules(PACKAGE).items():
+            if not ast.get_docstring(tree):
+                missing.append(path)
+            for node in tree.body:
+                if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) and not (
+                    node.name.startswith("_") or ast.get_docstring(node) or is_overload(node)
+                ):
+                    missing.append(f"{path}:{node.lineno} {node.name}")
+        self.assertEqual(missing, [])
+
+    def test_packages_list_their_exports_in_all(self) -> None:
+        """Every package that exports something lists it in ``__all__``, and everything listed is there."""
+        wrong = []
+        for path, tree in modules(PACKAGE).items():
+            if not path.endswith("__init__.py"):
+                continue
+            name = ".".join(Path(path).parent.parts)
+            package = importlib.import_module(name)
+            exported = getattr(package, "__all__", None)
+            if exported is None:
+                if any(public_names(node) for node in tree.body):
+                    wrong.append(f"{name} has no __all__")
+            else:
+                wrong += [f"{name}.{each} is missing" for each in exported if not hasattr(package, each)]
+        self.assertEqual(wrong, [])
+
+
+class ZipFileTests(SynchronousTestCase):
+    """Programs that are shipped as one file import the package from an archive."""
+
+    def run_from_zip(self, program: str, *suffixes: str) -> str:
+        path = Path(self.mktemp()).absolute()
+        with zipfile.ZipFile(path, "w") as archive:
+            for file in (each for each in PACKAGE.rglob("*") if each.suffix in suffixes):
+                archive.write(file, file.relative_to(ROOT))
+        return run_python(f"sys.path.insert(0, {str(path)!r})\n{program}").replace(str(path), "ZIP")
+
+    def test_names_are_loaded_from_a_zip_file(self) -> None:
+        program = "import zlayer_consensus as zc; print(zc.__file__, zc.DomainError.code)"
+        self.assertEqual(self.run_from_zip(program, ".py", ".pyi"), "ZIP/zlayer_consensus/__init__.py domain\n")
+
+    def test_archive_without_the_data_files_says_what_to_include(self) -> None:
+        with self.assertRaisesRegex(AssertionError, "ImportError: .* --collect-all zlayer_consensus"):
+            self.run_from_zip("import zlayer_consensus", ".py")
+
+
+class PackageBoundaryTests(SynchronousTestCase):
+    """Rules for the subpackages that the import contracts in ``pyproject.toml`` cannot express."""
+
+    def test_looping_call_is_used_only_in_modules_that_handle_its_errors(self) -> None:
+        """An exception silently stops a ``LoopingCall``. Other modules should use ``ConsensusNode.repeat``."""
+        found = {
+            path.removeprefix(f"{PACKAGE.name}/")
+            for path, tree in modules(PACKAGE).items()
+            for node in ast.walk(tree)
+            if isinstance(node, ast.Call) and ast.unparse(node.func).endswith("LoopingCall")
+        }
+        commands = {f"cli/_cluster/{name}.py" for name in ("_keys", "_lock", "_member")}
+        self.assertEqual(
+            found - {"node/_base/_background.py", "daemon/_backups.py", "aio/_coordination.py", *commands}, set()
+        )
+
+    def test_no_package_imports_a_private_module_of_another(self) -> None:
+        found = [
+            f"{path}:{line} {name}"
+            for path, tree in modules(PACKAGE).items()
+            for line, name in imports(path, tree)
+            if (parts := name.split("."))[0] == PACKAGE.name and parts[1:2] != [Path(path).parts[1]]
+            if any(part.startswith("_") for part in parts[2:])
+        ]
+        self.assertEqual(found, [])
+
+    def test_key_value_store_imports_only_public_names_of_the_node_and_the_daemon(self) -> None:
+        public = {f"{package}.{name}" for package, names in public_interface().items() for name in names}
+        found = {
+            name
+            for path, tree in modules(PACKAGE / "kv").items()
+            for _, name in imports(path, tree)
+            if any(is_inside(name, f"{PACKAGE.name}.{each}") for each in ("daemon", "node", "storage"))
+        }
+        self.assertEqual(found - public, set())
+
+
+def is_overload(node: ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef) -> bool:
+    """Says whether a function is one of several signatures, whose docstring is on the implementation."""
+    return any(ast.unparse(each).split(".")[-1] == "overload" for each in node.decorator_list)
+
+
+def public_names(node: ast.stmt) -> list[str]:
+    """Lists the public names that a statement of a package's ``__init__`` brings into it from the project."""
+    if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+        names = [node.name]
+    elif isinstance(node, ast.ImportFrom) and (node.level or is_inside(node.module or "", PACKAGE.name)):
+        names = [alias.asname or alias.name for alias in node.names]
+    elif isinstance(node, ast.Assign):
+        names = [target.id for target in node.targets if isinstance(target, ast.Name)]
+    else:
+        names = []
+    return [name for name in names if not name.startswith("_")]
