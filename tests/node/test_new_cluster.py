@@ -11,7 +11,7 @@ from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survi
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ConsensusNode, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import ApplyFailed, VersionTooOld
-from zlayer_consensus.node._application._application import _declaration
+from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.storage import INewCluster
 
 

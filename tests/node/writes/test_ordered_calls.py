@@ -14,7 +14,7 @@ from tests.kits.simulated_nodes.node_cluster import parts, propose_all
 from zlayer_consensus.errors import PeerUnreachable, SessionExpired
 from zlayer_consensus.network import MAX_FORWARDED, ProposeRequest
 from zlayer_consensus.node import CommandApplied
-from zlayer_consensus.node._application._application import _declaration
+from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.node._members._peers import Peers
 from zlayer_consensus.node._writes import _ordered_calls
 from zlayer_consensus.raft import ORDERED_LEVEL
