@@ -392,13 +392,6 @@ class LedgerTests(SynchronousTestCase):
             "state machine safety", lambda: self.apply_at(3, "b", 5, machine=self.watched(Totals(), 2))
         )
 
-    def test_reordering_proposals_of_one_node_is_a_violation(self) -> None:
-        """Proposals made at the same node keep their order; those made at different nodes need not (H-88)."""
-        self.ledger.replies += [("one", 1, (10, 0), "a"), ("two", 2, (8, 0), "b"), ("one", 3, (11, 0), "c")]
-        self.check(0)
-        self.ledger.replies.append(("one", 4, (9, 0), "d"))
-        self.assert_violated("proposal order", self.check, 0)
-
 
 class StoreTests(SynchronousTestCase):
     """Tests for the key-value store that the simulator runs by default."""

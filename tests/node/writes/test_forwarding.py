@@ -1,4 +1,4 @@
-"""Proposals that a follower forwards stay in order, are bounded, and each get their own outcome.
+"""Proposals that a follower forwards are bounded, are executed at most once, and each get their own outcome.
 
 These are properties of one attempt, so the proposals have ``retry=False``.
 """
@@ -44,7 +44,6 @@ from zlayer_consensus.network import (
     ProposeRequest,
     RpcReply,
     RpcRequest,
-    encode_forwarded_error,
 )
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._writes._forward_server import DuplicateFilter
@@ -218,15 +217,6 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(results, [None, *range(49)])
         self.assertEqual(spy.sizes, [50])
 
-    def test_proposals_stay_in_order_when_network_delays_vary(self) -> None:
-        """The order also holds for proposals from different reactor turns (H-88)."""
-        self.cluster.network.default.delay = (0.001, 0.2)
-        node, waiting = self.follower, []
-        for n in range(40):
-            waiting.append(node.propose(["set", "x", n], timeout=60.0, retry=False))
-            self.cluster.clock.advance(0.004)
-        self.assertEqual(outcomes(self.cluster, waiting, 60.0), [None, *range(39)])
-
     def test_failed_proposal_does_not_affect_others_in_its_batch(self) -> None:
         many = propose_once(self.follower, [["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
         first, second, third = self.cluster.result(many)
@@ -305,7 +295,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.error(stuck, InvalidMessage)
 
     def test_leader_refuses_batch_forwarded_in_another_term(self) -> None:
-        """A request that was delayed until the same node leads again must not be applied after later ones (H-88)."""
+        """Only by the term does a leader that has restarted know whether it may have executed a copy (J-42)."""
         envelope = envelope_from(self.follower, self.leader)
         proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
         for term in (self.leader.metrics().term - 1, self.leader.metrics().term + 1):
@@ -541,23 +531,19 @@ class PipelineTests(NodeTestCase):
         self.node = self.follower
         self.spy = ForwardSpy(self.cluster, self.leader)
 
-    def propose(self, count: int, first: int = 0) -> list[Deferred[Any]]:
+    def propose(self, count: int, first: int = 0, retry: bool = False) -> list[Deferred[Any]]:
         """Propose 100 commands a second."""
         waiting = []
         for number in range(first, first + count):
-            waiting.append(self.node.propose(["set", "x", number], retry=False))
+            waiting.append(self.node.propose(["set", "x", number], retry=retry))
             self.cluster.clock.pump([0.005] * 2)
         return waiting
 
-    def send(self, number: int, oldest: int = 1, padding: int = 0, **envelope: Any) -> Deferred[Any]:
+    def send(self, number: int) -> Deferred[Any]:
         """Give the leader a batch that sets ``x`` to its number."""
-        payload = self.leader._types.encode_request(["set", "x", [number, "p" * padding]])
-        request = ProposeRequest(
-            self.leader.metrics().term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 9000, False),)
-        )
-        return parts(self.leader).requests._forwarded.propose(
-            replace(envelope_from(self.node, self.leader), **envelope), request
-        )
+        proposal = ForwardedProposal(self.leader._types.encode_request(["set", "x", number]), 1, 0, 0, 9000, False)
+        request = ProposeRequest(self.leader.metrics().term, 1, number, (proposal,))
+        return self.leader.raft_service.handle(envelope_from(self.node, self.leader), request)
 
     def errors(self, *replies: Deferred[Any]) -> list[str]:
         return [each.outcomes[0].error for each in outcomes(self.cluster, list(replies), 0.5)]
@@ -574,9 +560,9 @@ class PipelineTests(NodeTestCase):
         self.assertEqual(len(took), 60)
         self.assertLess(max(took), 0.2)
 
-    def test_reordered_batches_are_applied_in_order(self) -> None:
+    def test_ordered_calls_keep_their_order_in_reordered_batches(self) -> None:
         self.cluster.network.default.delay = (0.001, 0.15)
-        self.assertEqual(outcomes(self.cluster, self.propose(100)), [None, *range(99)])
+        self.assertEqual(outcomes(self.cluster, self.propose(100, retry=True)), [None, *range(99)])
         self.assertGreater(self.spy.peak, 4)
 
     def test_batches_in_flight_are_limited_if_leader_does_not_respond(self) -> None:
@@ -592,64 +578,18 @@ class PipelineTests(NodeTestCase):
         self.assertEqual((self.spy.sizes, self.spy.peak), ([1, 5], 1))
 
     def test_leadership_transfer_fails_no_write(self) -> None:
-        """The old leader refuses the batches in flight, and they are sent to the new leader in order."""
+        """The old leader refuses the batches in flight, and they are sent to the new leader."""
         target = next(each for each in self.cluster.followers() if each is not self.node)
         waiting = self.propose(30)
         transfer = self.leader.transfer_leadership(target.node_id)
         waiting += self.propose(60, first=30)
         self.cluster.result(transfer)
-        self.assertEqual(outcomes(self.cluster, waiting), [None, *range(89)])
+        replaced = outcomes(self.cluster, waiting)
+        self.assertCountEqual([*replaced, target.machine.state["x"]], [None, *range(90)])
 
-    def test_refused_batch_is_not_resent_once_a_later_batch_is_accepted(self) -> None:
-        """Resending the batch would reorder the writes, whichever of the two replies arrives first."""
-        not_leader = ForwardedOutcome(*encode_forwarded_error(NotLeader()), 0)
-        for delay in (0.0, 0.3):
-            refusal: Deferred[RpcReply] = Deferred()
-
-            def refuse_once(_: ProposeRequest, refusal: Deferred[RpcReply] = refusal) -> Deferred[RpcReply]:
-                self.spy.respond = None
-                return refusal
-
-            self.spy.respond = refuse_once
-            self.patch(parts(self.leader).requests._forwarded, "_must_wait", lambda *_: False)
-            self.cluster.run(0.3)
-            waiting = self.propose(1)
-            self.cluster.run(0.02)
-            waiting += self.propose(2, first=1)
-            self.cluster.clock.callLater(delay, refusal.callback, ProposeReply((not_leader,)))
-            self.assertIsInstance(outcomes(self.cluster, waiting)[0], NotLeader)
-            self.assertEqual(self.leader.machine.state["x"], 2)
-
-    def test_leader_applies_out_of_order_batch_after_a_limited_wait(self) -> None:
-        """The missing earlier batch may be lost. If it arrives after all, its outcome is reported as unknown."""
-        second = self.send(2)
-        self.cluster.run(self.leader._node.config.control_timeout - 0.1)
-        self.assertNotIn("x", self.leader.machine.state)
-        self.assertEqual(self.errors(second), [""])
-        self.assertEqual(self.errors(self.send(1)), ["outcome_unknown"])
-
-    def test_duplicate_of_out_of_order_batch_has_unknown_outcome(self) -> None:
-        self.assertEqual(self.errors(self.send(2), self.send(2), self.send(1)), ["", "outcome_unknown", ""])
-
-    def test_leader_stops_waiting_for_missing_batch_when_too_many_later_ones_are_held(self) -> None:
-        """The leader applies batches 2 to 33 promptly, although batch 1 never arrives, so that memory stays bounded."""
-        self.assertEqual(self.errors(*map(self.send, range(2, 34))), [""] * 32)
-
-    def test_leader_stops_waiting_for_missing_batch_when_later_ones_are_too_large(self) -> None:
-        """The leader applies three large batches promptly, although batch 1 never arrives, to bound its memory."""
-        self.assertEqual(self.errors(*(self.send(number, padding=600_000) for number in (2, 3, 4))), [""] * 3)
-
-    def test_out_of_order_batch_is_dropped_when_its_sender_restarts(self) -> None:
-        """The old batch must not make the leader forget what the sender has sent since its restart."""
-        old, run_id = self.send(2), RunId(99, b"n" * 8)
-        self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), [""])
-        self.cluster.error(old, OutcomeUnknown)
-        self.assertEqual(self.errors(self.send(1, sender_run_id=run_id)), ["outcome_unknown"])
-
-    def test_out_of_order_batch_fails_when_leader_stops(self) -> None:
-        waiting = self.send(2)
-        self.leader._node.lifecycle.abort()
-        self.cluster.error(waiting, NodeStopped, 0.1)
+    def test_leader_executes_each_batch_once_in_whatever_order_they_arrive(self) -> None:
+        errors = [self.errors(self.send(number))[0] for number in (3, 3, 1, 2, 1)]
+        self.assertEqual(errors, ["", "outcome_unknown", "", "", "outcome_unknown"])
 
     def test_write_to_new_leader_does_not_wait_for_batch_sent_to_old_leader(self) -> None:
         self.spy.respond = lambda _: Deferred()

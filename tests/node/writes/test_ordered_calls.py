@@ -10,9 +10,9 @@ from twisted.internet.defer import CancelledError, Deferred, fail
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase
-from tests.kits.simulated_nodes.node_cluster import parts, propose_all
-from zlayer_consensus.errors import PeerUnreachable, SessionExpired
-from zlayer_consensus.network import MAX_FORWARDED, ProposeRequest
+from tests.kits.simulated_nodes.node_cluster import envelope_from, parts, propose_all
+from zlayer_consensus.errors import DeadlineExceeded, PeerUnreachable, SessionExpired
+from zlayer_consensus.network import MAX_FORWARDED, ForwardedProposal, ProposeRequest
 from zlayer_consensus.node import CommandApplied
 from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.node._members._peers import Peers
@@ -157,6 +157,17 @@ class OrderTests(OrderTestCase):
         second = self.call([2])
         self.assertEqual(self.cluster.result(first) + self.cluster.result(second), [1, 2])
         self.assert_notes([1, 2])
+
+    def test_call_that_is_too_early_is_refused_with_the_code_that_version_0_4_repeats(self) -> None:
+        payload, session = self.leader._types.encode_request(Notes.note(1)), parts(self.follower).calls._session
+        early = ForwardedProposal(payload, 1, session, 9, 1000, False, previous=8)
+        request = ProposeRequest(self.leader.metrics().term, 99, 99, (early,))
+        reply: Any = self.leader.raft_service.handle(envelope_from(self.follower, self.leader), request)
+        self.assertEqual(self.cluster.result(reply).outcomes[0].error, "out_of_order")
+
+    def test_call_that_is_too_early_until_its_timeout_is_not_reported_as_overtaken(self) -> None:
+        self.patch(parts(self.leader).proposals, "_in_order", lambda batch: ([], batch))
+        self.assertIsInstance(self.cluster.result(self.call([1], timeout=0.7))[0], DeadlineExceeded)
 
     def test_call_that_has_timed_out_holds_up_no_later_one_and_never_takes_effect_after_it(self) -> None:
         link = self.link(self.follower, self.leader)

@@ -1,4 +1,4 @@
-"""A write with ``retry=False`` that was definitely not executed waits for a leader, and stays in order."""
+"""A write with ``retry=False`` that was definitely not executed waits for a leader."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase
-from zlayer_consensus.errors import NodeStopped, NotLeader, OutcomeUnknown, TransferInProgress
+from zlayer_consensus.errors import NodeStopped, NotLeader, TransferInProgress
 from zlayer_consensus.node import ConsensusNode
 
 
@@ -70,8 +70,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.error(hurried, TransferInProgress)
         self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
 
-    def test_refused_write_is_not_resent_after_a_later_write(self) -> None:
-        """Resending a write that the old leader refused would put it after one that the new leader has applied."""
+    def test_write_that_the_old_leader_refuses_late_goes_to_the_new_one(self) -> None:
         cluster, network = self.cluster, self.cluster.network
         node, target = cluster.followers()
         network.clog(node.peer_address, self.leader.peer_address)
@@ -80,7 +79,7 @@ class WaitForLeaderTests(NodeTestCase):
         cluster.result(self.leader.transfer_leadership(target.node_id))
         self.assertEqual(cluster.result(count(node, 1)[0]), 1)
         network.unclog(node.peer_address, self.leader.peer_address)
-        cluster.error(first, NotLeader, seconds=0.1)
+        self.assertEqual(cluster.result(first, 0.2), 2)
 
     def test_node_refuses_writes_immediately_after_two_election_timeouts_without_leader(self) -> None:
         node = self.follower
@@ -103,7 +102,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.result(node.shutdown(), seconds=0.5)
         self.failureResultOf(write, NodeStopped)
 
-    def test_lost_write_neither_blocks_nor_overtakes_later_ones(self) -> None:
+    def test_delayed_write_does_not_block_later_ones(self) -> None:
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (20.0, 20.0)
@@ -111,11 +110,10 @@ class WaitForLeaderTests(NodeTestCase):
         cluster.run(0.02)
         link.delay = (0.001, 0.001)
         cluster.result(node.propose(["set", "k", "next"], retry=False))
-        cluster.error(late, OutcomeUnknown)
-        self.assertEqual(self.leader.machine.state["k"], "next")
+        self.assertEqual(cluster.result(late), "next")
 
     def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
-        """The follower holds back the next write, because the leader would refuse the large one if it came second."""
+        """The follower holds back the next write, because ordered calls would have to repeat the large one."""
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.peer_address, self.leader.peer_address)
         link.delay = (3.0, 3.0)

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 
 from ..._encoding.raft_types import Response
 from ..._encoding.typed import Codec
-from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutcomeUnknown
+from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutcomeUnknown, OutOfOrder, TemporaryError
 from ...raft import NewEntry
 
 MAX_FREEING_BYTES = 16 << 10
@@ -33,6 +33,21 @@ class ProposeOptions(TypedDict, total=False):
     forward: bool | None
     frees_space: bool
     retry: bool
+
+
+class TooEarly(TemporaryError):
+    """An ordered call has reached the leader before its predecessor. Its node repeats it, so no caller gets this.
+
+    Between members it has the form of ``OutOfOrder``, as version 0.4.0 needs it. That error itself is never sent,
+    because it arises at the caller's node.
+    """
+
+    code = OutOfOrder.code
+
+    def __init__(self, session: int, sequence: int) -> None:
+        super().__init__(f"call {sequence} of session {session} has reached the leader before its predecessor")
+        self.session = session
+        self.sequence = sequence
 
 
 class ProposalCounts:
@@ -81,7 +96,7 @@ class Proposal(Deferred[Any]):
     """Why it waits for a leader, if it does. It fails with this error at its deadline."""
     on_release: Callable[[], object] | None = None
     on_expiry: Callable[[Proposal], object] | None = None
-    """Ends it at its deadline, if the part that holds it knows more, such as an outcome that is withheld."""
+    """Ends it at its deadline, if the part that holds it knows more, such as the outcome from the leader."""
 
     def __init__(self, entry: NewEntry, timeout: float, now: float, counts: ProposalCounts) -> None:
         super().__init__()

@@ -1,7 +1,7 @@
-"""Forwards requests to the leader: in order, over one hop at most, and never executed twice (J-42, H-88).
+"""Forwards requests to the leader: over one hop at most, and never executed twice (J-42).
 
-A proposal that certainly did nothing waits for a leader until its deadline, unless a later one has been sent. A request
-that was sent and got no reply has an unknown outcome.
+A proposal that certainly did nothing waits for a leader until its deadline. A request that was sent and got no reply
+has an unknown outcome. Requests may overtake each other; only the session of ``OrderedCalls`` keeps an order.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ...errors import (
     NodeStopped,
     NotLeader,
     OutcomeUnknown,
+    OutOfOrder,
     Overloaded,
     PeerUnreachable,
     ResultUnavailable,
@@ -47,7 +48,7 @@ from ...raft import EntryKind, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._driver import Driver
-from .._execution._proposal import Proposal
+from .._execution._proposal import Proposal, TooEarly
 from .._execution._replies import NO_ROOM, describe, for_caller
 from .._members._address_book import AddressBook
 from .._members._operations import Operation
@@ -70,14 +71,12 @@ class _Sent:
     """A batch of proposals that was sent to a leader.
 
     :param moved_at: when it was sent, or when more of its bytes last arrived.
-    :param carried: earlier proposals that the leader has refused. They are sent again if it refuses this batch, too.
     """
 
     leader_id: int
     term: int
     proposals: list[Proposal]
     moved_at: float
-    carried: list[Proposal] = attrs.Factory(list)
     size: int = attrs.field(init=False)
     payloads: set[bytes] = attrs.field(init=False)
     results: dict[int, bytes | None] = attrs.Factory(dict)
@@ -88,7 +87,7 @@ class _Sent:
         self.payloads = {each.entry.payload for each in self.proposals}
 
 
-class _Withheld(NamedTuple):
+class _AwaitingApply(NamedTuple):
     """An outcome that the caller gets once this node has applied the entry ``commit``, or at the time ``until``."""
 
     outcome: _Outcome
@@ -96,24 +95,24 @@ class _Withheld(NamedTuple):
     until: float
 
 
-class _WithheldOutcomes:
+class _OutcomesAwaitingApply:
     """Outcomes that wait until this node has applied their entries, so that callers see their own writes."""
 
     def __init__(self, node: NodeContext, state: AppliedState, settle: Callable[[Proposal, _Outcome], None]) -> None:
         self._node = node
         self._state = state
         self._settle = settle
-        self._outcomes: OrderedDict[Proposal, _Withheld] = OrderedDict()
+        self._outcomes: OrderedDict[Proposal, _AwaitingApply] = OrderedDict()
         self._timer = Timer(node.clock, self.deliver_due)
 
     def add(self, proposal: Proposal, outcome: _Outcome, commit: int) -> None:
-        """Withhold an outcome for a heartbeat interval at most, and not beyond the proposal's timeout.
+        """Keep an outcome for a heartbeat interval at most, and not beyond the proposal's timeout.
 
         A missing result is worth the whole timeout, because this node computes it, too.
         """
         is_missing = isinstance(outcome, ResultUnavailable) and outcome.problem == NO_ROOM
         until = proposal.deadline if is_missing else self._node.clock.seconds() + self._node.config.heartbeat_interval
-        self._outcomes[proposal] = _Withheld(outcome, commit, until)
+        self._outcomes[proposal] = _AwaitingApply(outcome, commit, until)
         proposal.on_expiry = self._deliver
 
     def deliver_due(self) -> None:
@@ -135,7 +134,7 @@ class _WithheldOutcomes:
 
 
 class _RequestNumbers:
-    """Numbers the forwarded requests, so that the leader can put them in order and recognise duplicates."""
+    """Numbers the forwarded requests, so that the leader can recognise duplicates."""
 
     def __init__(self) -> None:
         self._last = 0
@@ -158,9 +157,8 @@ class ForwardClient(Part):
     """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
 
     Proposals are sent in batches, of which ``inflight_forwards`` may be in flight for each leader and term. New
-    proposals gather for the next batch. No batch follows large ones before their replies, because it could overtake
-    them by more than the leader waits. Batches that may be lost hold up the next one for an election timeout, or large
-    ones for ``rpc_timeout``; the leader never appends a batch after a later one.
+    proposals gather for the next batch. Batches that may be lost hold it up for an election timeout, or large ones for
+    ``rpc_timeout``.
 
     Callers get their results once this node has applied the batch, so that its state includes their own writes. They
     wait for a heartbeat interval at most, and the wait never turns a result into an error.
@@ -186,14 +184,12 @@ class ForwardClient(Part):
         self._peers = peers
         self._has_become_leader = has_become_leader
         self._numbers = _RequestNumbers()
-        # A proposal is first queued, then in flight, and then its outcome is withheld.
+        # A proposal is first queued, then in flight, and then its outcome waits until this node has applied it.
         self._waiting: deque[Proposal] = deque()
         self._in_flight: dict[_Sent, None] = {}
-        self.withheld = _WithheldOutcomes(node, state, self._settle)
+        self.awaiting_apply = _OutcomesAwaitingApply(node, state, self._settle)
         self._missing: dict[int, bytes | None] = {}
         """By index, the results for which the leader's reply had no room. None until this node has them."""
-        self._pipeline: list[_Sent] = []
-        """The newest batches in flight, to one leader, oldest first. Nothing can have been appended after them."""
         self._timer = Timer(node.clock, self._send_next)
         self._retry_interval = node.config.heartbeat_interval / 4
         self._not_before = -math.inf
@@ -222,7 +218,7 @@ class ForwardClient(Part):
 
     def take_back(self) -> deque[Proposal]:
         """Remove and return the queued proposals, because this node is about to append them, or later ones."""
-        waiting, self._waiting, self._pipeline = self._waiting, deque(), []
+        waiting, self._waiting = self._waiting, deque()
         return waiting
 
     def _refusal(self) -> ConsensusError | None:
@@ -261,7 +257,7 @@ class ForwardClient(Part):
         elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
             assert core.leader_id is not None
             self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
-            if self._pipeline_has_room():
+            if not self._awaits_reply(now):
                 self._send_in(0)
                 return
         self._send_in(self._retry_interval)
@@ -274,30 +270,14 @@ class ForwardClient(Part):
                 return
             self._waiting.popleft().fail(error)
 
-    def _pipeline_is_current(self) -> bool:
-        current = self._core.leader_id, self._core.term
-        return bool(self._pipeline) and (self._pipeline[0].leader_id, self._pipeline[0].term) == current
-
-    def _pipeline_is_large(self) -> bool:
-        return sum(each.size for each in self._pipeline) > _LARGE_BYTES
-
-    def _pipeline_has_room(self) -> bool:
-        """Return whether batches are in flight to the leader, and another one may follow them at once."""
-        return (
-            len(self._pipeline) < self._config.inflight_forwards
-            and self._pipeline_is_current()
-            and not self._pipeline_is_large()
-            and not any(each.carried for each in self._pipeline)
-        )
-
     def _awaits_reply(self, now: float) -> bool:
-        """Return whether the next batch has to wait for those before it."""
-        if not self._pipeline_is_current() or self._pipeline_has_room():
+        """Return whether the next batch has to wait for those that are on their way to the present leader."""
+        config, leader = self._config, (self._core.leader_id, self._core.term)
+        current = [each for each in self._in_flight if (each.leader_id, each.term) == leader]
+        is_large = sum(each.size for each in current) > _LARGE_BYTES
+        if len(current) < config.inflight_forwards and not is_large:
             return False
-        silence = now - self._pipeline[-1].moved_at
-        return silence < self._config.election_timeout_min or (
-            silence < self._config.bulk_timeout and self._pipeline_is_large()
-        )
+        return now - current[-1].moved_at < (config.bulk_timeout if is_large else config.election_timeout_min)
 
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
@@ -318,7 +298,6 @@ class ForwardClient(Part):
 
     def _send(self, sent: _Sent) -> None:
         self._in_flight[sent] = None
-        self._pipeline = [*self._pipeline, sent] if self._pipeline_has_room() else [sent]
         now = sent.moved_at
         forwarded = []
         longest = 0.001
@@ -350,38 +329,26 @@ class ForwardClient(Part):
         if sent not in self._in_flight:
             return
         del self._in_flight[sent]
-        newest = sent in self._pipeline
-        ended: list[tuple[Proposal, _Outcome]] = [
-            *((each, each.refusal or self._book.not_leader()) for each in sent.carried),
-            *zip(sent.proposals, outcomes, strict=True),
-        ]
-        refused: deque[Proposal] = deque()
-        # Only from the end of the newest batches, so that none is sent again after a later one.
-        while newest and ended and isinstance(refusal := ended[-1][1], NotLeader | TransferInProgress):
-            proposal = ended.pop()[0]
-            proposal.sent, proposal.refusal = False, refusal
-            refused.appendleft(proposal)
-            self._not_before = self._clock.seconds() + self._retry_interval
-        if newest and (following := self._leave_pipeline(sent, all_refused=not ended)):
-            following.carried[:0] = refused
-        else:
-            self._waiting.extendleft(reversed(refused))
+        ended, refused = list[tuple[Proposal, _Outcome]](), list[Proposal]()
+        for proposal, outcome in zip(sent.proposals, outcomes, strict=True):
+            # ``OrderedCalls`` repeats its own attempts. It has to see each refusal, because a later call may overtake
+            # a refused one, which then must not take effect in a new session.
+            if isinstance(outcome, NotLeader | TransferInProgress) and proposal.previous is None:
+                proposal.sent, proposal.refusal = False, outcome
+                refused.append(proposal)
+                self._not_before = self._clock.seconds() + self._retry_interval
+            else:
+                ended.append((proposal, outcome))
+        self._waiting.extendleft(reversed(refused))
         for proposal, outcome in ended:
             if commit:
-                self.withheld.add(proposal, outcome, commit)
+                self.awaiting_apply.add(proposal, outcome, commit)
             else:
                 self._settle(proposal, outcome)
         if commit:
             self._driver.reported_commit(sent.leader_id, term, commit)
-            self.withheld.deliver_due()
+            self.awaiting_apply.deliver_due()
         self._send_in(0)  # last, so that callers who propose again at once get into the next batch
-
-    def _leave_pipeline(self, sent: _Sent, *, all_refused: bool) -> _Sent | None:
-        """Remove a batch, and return the next one. If any of it may be in the log, the earlier batches leave, too."""
-        at = self._pipeline.index(sent)
-        following = self._pipeline[at + 1] if at + 1 < len(self._pipeline) else None
-        del self._pipeline[at if all_refused else 0 : at + 1]
-        return following
 
     def _replied(self, reply: RpcReply, sent: _Sent) -> None:
         if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
@@ -478,13 +445,15 @@ class ForwardClient(Part):
     def _error_of(self, reply: ForwardedOutcome | OperateReply) -> ConsensusError:
         """Decode an error. Take the leader's id from it, but its addresses from our configuration only (A-30)."""
         error = decode_forwarded_error(reply.error, reply.payload)
+        if isinstance(error, OutOfOrder):  # see ``TooEarly``
+            return TooEarly(error.session, error.sequence)
         return self._book.not_leader(error.leader_id) if isinstance(error, NotLeader) else error
 
     def stop(self) -> None:
         """Deliver the known outcomes. Other proposals have an unknown outcome if they were sent, else did nothing."""
-        self.withheld.deliver_all()
+        self.awaiting_apply.deliver_all()
         in_flight, self._in_flight = self._in_flight, {}
-        waiting = [*(each for sent in in_flight for each in sent.carried), *self.take_back()]
+        waiting = self.take_back()
         for proposal in [each for sent in in_flight for each in sent.proposals]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:

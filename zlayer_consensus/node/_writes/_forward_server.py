@@ -5,8 +5,6 @@ Proposals go on to ``Proposals.submit``, like those of the leader's own clients,
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
@@ -18,6 +16,7 @@ from ...errors import (
     InvalidMessage,
     NodeStopped,
     OutcomeUnknown,
+    OutOfOrder,
     Overloaded,
     ResultUnavailable,
 )
@@ -34,10 +33,9 @@ from ...network import (
     encode_forwarded_error,
 )
 from ...raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
-from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._lifecycle import error_in
-from .._execution._proposal import Applied, Proposal, check_session
+from .._execution._proposal import Applied, Proposal, TooEarly, check_session
 from .._execution._replies import NO_ROOM, describe
 from .._members._address_book import AddressBook
 from .._members._admin import Admin
@@ -50,19 +48,8 @@ _MAX_OPERATIONS = 64
 """The most forwarded administrative operations in progress at once."""
 _RESERVED = 1024
 """Bytes reserved for each outcome of a batch, whatever the size of the others."""
-_HELD_BYTES = 1 << 20
-"""When more bytes of a member's batches wait for an earlier one, no further batch waits."""
 _WINDOW = 1024
 """How many accepted requests are remembered while an older one is missing. Beyond that, it is treated as seen."""
-
-
-class _Held(NamedTuple):
-    """A forwarded batch that waits for an earlier one, which it has overtaken."""
-
-    envelope: Envelope
-    request: ProposeRequest
-    reply: Deferred[ProposeReply]
-    timer: Timer
 
 
 class ForwardServer(Part):
@@ -89,14 +76,9 @@ class ForwardServer(Part):
         self._applied = applied
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
-        self._held: dict[int, list[_Held]] = {}
-        """By sender, in the order of their numbers."""
 
     def _refusal(self, envelope: Envelope, request: ProposeRequest | OperateRequest) -> ConsensusError | None:
-        """Return the reason to refuse a request, or None to execute it.
-
-        If this node's term is newer, later requests of the same sender may be in the log already (H-88).
-        """
+        """Return the reason to refuse a request, or None to execute it."""
         core = self._core
         sender, run_id = envelope.sender_id, envelope.sender_run_id
         if self._duplicates.known(sender, run_id, request):
@@ -109,55 +91,7 @@ class ForwardServer(Part):
         return None
 
     def propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
-        """Propose the commands of another node's clients, in order; fires with one outcome for each.
-
-        A batch that has overtaken another one waits for it for a while. Otherwise that one could not be appended.
-        """
-        sender = envelope.sender_id
-        if self._must_wait(envelope, request):
-            timer = self._clock.callLater(self._config.control_timeout, self._release, sender, request.number)
-            held = _Held(envelope, request, Deferred(), timer)
-            self._held[sender] = sorted([*self._held.get(sender, ()), held], key=lambda each: each.request.number)
-            return held.reply
-        self._release(sender, request.number - 1)
-        reply = self._propose(envelope, request)
-        self._release(sender)
-        return reply
-
-    def _must_wait(self, envelope: Envelope, request: ProposeRequest) -> bool:
-        """Return whether a batch is early, and there is room for it. A sender pipelines only behind small batches."""
-        core, sender, run_id = self._core, envelope.sender_id, envelope.sender_run_id
-        held = self._held.get(sender, ())
-        return (
-            len(held) + 1 < self._config.inflight_forwards
-            and sum(len(each.payload) for batch in held for each in batch.request.proposals) <= _HELD_BYTES
-            and (core.role, core.term) == (Role.LEADER, request.term)
-            and sender in core.membership.members
-            and self._duplicates.is_early(sender, run_id, request)
-        )
-
-    def _release(self, sender: int, up_to: int = -1) -> None:
-        """Execute a sender's waiting batches whose turn has come, and in any case those with numbers ``up_to``."""
-        while held := self._held.get(sender):
-            envelope, request, reply, timer = held[0]
-            run_id = envelope.sender_run_id
-            same_run = self._duplicates.is_latest_run(sender, run_id)
-            if same_run and request.number > up_to and self._duplicates.is_early(sender, run_id, request):
-                return
-            del held[0]
-            timer.cancel()
-            if same_run:
-                _ = self._propose(envelope, request).chainDeferred(reply)
-            else:
-                reply.errback(OutcomeUnknown("its sender has restarted"))
-
-    def stop(self) -> None:
-        """Refuse the batches that wait."""
-        held, self._held = self._held, {}
-        for each in [each for batches in held.values() for each in batches]:
-            each.reply.errback(NodeStopped(self._lifecycle.cause))
-
-    def _propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
+        """Propose the commands of another node's clients; fires with one outcome for each."""
         results = _Results(len(request.proposals), self._core, self._applied)
         refusal = self._refusal(envelope, request)
         for position, forwarded in enumerate(request.proposals):
@@ -220,7 +154,9 @@ class ForwardServer(Part):
 
 def _encode_error(error: BaseException) -> tuple[str, bytes]:
     """Return an error's code and encoded attributes, for the node that forwarded the request."""
-    if not isinstance(error, ConsensusError) or not error.travels:
+    if isinstance(error, TooEarly):
+        error = OutOfOrder(error.session, error.sequence)
+    elif not isinstance(error, ConsensusError) or not error.travels:
         # A node that stops does not know whether the operation had started.
         error = OutcomeUnknown(
             str(error) if isinstance(error, NodeStopped) else f"the leader failed: {describe(error)}"
@@ -300,42 +236,20 @@ class DuplicateFilter:
         """By member. Copies of requests from a member's earlier runs are refused before they get here."""
 
     def known(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> bool:
-        """Return whether a request was accepted before, or may have been.
-
-        A proposal that a later one has overtaken is treated the same way, to keep each member's proposals in order.
-        """
+        """Return whether a request was accepted before, or may have been."""
         seen = self._seen.get(sender)
         if request.term <= self._before:
             return True
         if seen is None or seen.run_id != run_id:
             return False
-        overtaken = isinstance(request, ProposeRequest) and request.number < seen.proposed
-        return overtaken or request.number < seen.floor or request.number in seen.above
-
-    def is_early(self, sender: int, run_id: RunId, request: ProposeRequest) -> bool:
-        """Return whether an earlier request may still arrive and be accepted. The run counts as the latest from now."""
-        seen = self._of_run(sender, run_id)
-        missing = max(request.oldest, seen.floor, seen.proposed + 1)
-        while missing in seen.above:
-            missing += 1
-        return missing < request.number
-
-    def is_latest_run(self, sender: int, run_id: RunId) -> bool:
-        """Return whether no request of a later run of the sender has arrived."""
-        return self._seen[sender].run_id == run_id
-
-    def _of_run(self, sender: int, run_id: RunId) -> _Seen:
-        seen = self._seen.get(sender)
-        if seen is None or seen.run_id != run_id:
-            seen = self._seen[sender] = _Seen(run_id)
-        return seen
+        return request.number < seen.floor or request.number in seen.above
 
     def take(self, sender: int, run_id: RunId, request: ProposeRequest | OperateRequest) -> None:
         """Record that a request is accepted now."""
-        seen = self._of_run(sender, run_id)
+        seen = self._seen.get(sender)
+        if seen is None or seen.run_id != run_id:
+            seen = self._seen[sender] = _Seen(run_id)
         seen.above.add(request.number)
-        if isinstance(request, ProposeRequest):
-            seen.proposed = request.number
         floor = max(seen.floor, request.oldest)
         if len(seen.above) > _WINDOW:
             floor = max(floor, min(seen.above))
@@ -348,11 +262,9 @@ class DuplicateFilter:
 class _Seen:
     """The requests of a member that count as accepted: all below ``floor``, and some above."""
 
-    __slots__ = ("above", "floor", "proposed", "run_id")
+    __slots__ = ("above", "floor", "run_id")
 
     def __init__(self, run_id: RunId) -> None:
         self.run_id = run_id
         self.floor = 0
-        self.proposed = 0
-        """The number of the newest request with proposals."""
         self.above: set[int] = set()

@@ -1,6 +1,6 @@
 """The calls of the node's own program: they take effect in their order, each once or not at all.
 
-``docs/internals/ordered-calls.rst`` has the rules, to whose numbers the comments refer.
+``docs/internals/ordered-calls.rst`` describes the protocol.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from ...raft import ORDERED_LEVEL, EntryKind, NewEntry, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
-from .._execution._proposal import Applied, Proposal
+from .._execution._proposal import Applied, Proposal, TooEarly
 from .._state._sessions import ORDERED_WINDOW, SessionSettings
 from ._proposals import Proposals
 
@@ -113,7 +113,7 @@ class OrderedCalls(Part):
         """The calls that have no number yet."""
         self._open: OrderedDict[int, OrderedCall] = OrderedDict()
         self._unapplied: dict[int, OrderedCall] = {}
-        """The calls that their session has refused because it has expired. They get new numbers (rule 6)."""
+        """The calls that their session has refused because it has expired. They get new numbers."""
         self._session = self._last_number = self._acknowledged = 0
         self._highest_ended = 0
         """The highest number of a call that has ended while it was open."""
@@ -167,7 +167,7 @@ class OrderedCalls(Part):
         if self._session and not self._open and self._is_over():
             again = [self._unapplied[number] for number in sorted(self._unapplied)]
             for call in again:
-                # The leader has held later calls back (rule 4), unless it has refused this one.
+                # The leader runs no call before its predecessor, unless it has refused that one.
                 call.is_overtaken = call.refusal is not None and call.number < self._highest_ended
                 call.number = 0
             self._waiting = OrderedDict.fromkeys([*again, *self._waiting])
@@ -253,7 +253,7 @@ class OrderedCalls(Part):
             call.unknown = ""  # it is the result, whichever attempt has been applied
             self._fail(call, error)
         elif isinstance(error, SessionSequenceStale) and self._is_ordered:
-            call.unknown = ""  # a later call has overtaken it, and no attempt ever will be applied (rule 3)
+            call.unknown = ""  # a later call has overtaken it, and no attempt ever will be applied
             self._fail(call, call.refusal or OutOfOrder(self._session, call.number))
         elif isinstance(error, SessionExpired | SessionSequenceStale):
             self._session_expired(attempt, error)
@@ -261,11 +261,11 @@ class OrderedCalls(Part):
             self._refused(attempt, error)
 
     def _refused(self, attempt: _Attempt, error: ConsensusError) -> None:
-        """Repeat a call that has had no result, unless it is refused for good (rules 4 and 5)."""
+        """Repeat a call that has had no result, unless it is refused for good."""
         call = attempt.call
         if error.may_have_happened:
             call.unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
-        elif not isinstance(error, OutOfOrder):
+        elif not isinstance(error, TooEarly):
             call.refusal = error
         is_late = isinstance(error, Overloaded | DeadlineExceeded)
         if call.number and is_temporary(error) and not isinstance(error, NodeStopped) and not is_late:
@@ -293,7 +293,7 @@ class OrderedCalls(Part):
             self._advance()
 
     def leader_changed(self) -> None:
-        """Repeat all calls if there is a new leader (rule 5)."""
+        """Repeat all calls if there is a new leader, since the old one may never reply."""
         if self._core.leader_id is not None and self._leader != (leader := (self._core.leader_id, self._core.term)):
             self._leader = leader
             if self.count:
@@ -330,7 +330,7 @@ class OrderedCalls(Part):
     # The end of a call
 
     def release(self, call: OrderedCall) -> None:
-        """Forget a call. This comes before its caller gets the outcome, since that may do anything (rule 9)."""
+        """Forget a call. This comes before its caller gets the outcome, since that may do anything."""
         self.count -= 1
         self._bytes -= len(call.entry.payload)
         del call.entry  # ``Deadlines`` may keep the call for a while

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import deque
 
-from ...errors import NodeStopped, OutOfOrder, Overloaded, ProposalTooLarge
+from ...errors import NodeStopped, Overloaded, ProposalTooLarge
 from ...raft import EntryKind, NewEntry, RaftCore, Role
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
 from .._execution._processor import CommandProcessor
-from .._execution._proposal import Proposal, ProposalCounts
+from .._execution._proposal import Proposal, ProposalCounts, TooEarly
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
 from ._batch_timer import BatchTimer
 from ._forwarder import Forwarder
@@ -136,7 +136,7 @@ class Proposals(Part):
         batch, early = self._in_order(batch)
         self._processor.append(batch)
         for proposal in early:
-            proposal.fail(OutOfOrder(proposal.entry.session, proposal.entry.sequence))
+            proposal.fail(TooEarly(proposal.entry.session, proposal.entry.sequence))
 
     def _in_order(self, batch: list[Proposal]) -> tuple[list[Proposal], list[Proposal]]:
         """Separate the ordered calls whose predecessor has not arrived in this term. They would overtake it."""

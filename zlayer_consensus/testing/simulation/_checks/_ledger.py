@@ -93,8 +93,6 @@ class Ledger:
         """The highest index that was returned to any client."""
         self.reads: list[tuple[int, Any, Any]] = []
         """The reads of all clients: the index of the state, the function that read it, and the result."""
-        self.replies: list[tuple[Any, int, tuple[int, int], str]] = []
-        """For each proposal that was sent once: its process, its order at that process, its rank, and its name."""
         self.proposals = Counter[bytes]()
         """How often each command was proposed, also if that was refused."""
         self.without_session: set[bytes] = set()
@@ -384,7 +382,6 @@ class Ledger:
         if reached < self.highest:
             text = f"clients know of entry {self.highest}, but the cluster has nothing after {reached}"
             raise self._checker.violated("acknowledged is durable", text)
-        self._check_order()
         with self._replicas:
             self._check_states(actions)
 
@@ -392,18 +389,6 @@ class Ledger:
         machine = self._replica(self._scenario.new)
         self._replay(machine)
         self._round_trip(machine, self._replica(self._scenario.new), actions)
-
-    def _check_order(self) -> None:
-        """Check that commands are applied in the order in which they were proposed at a node (H-88)."""
-        last: dict[Any, tuple[tuple[int, int], str]] = {}
-        for process, _, index, name in sorted(self.replies, key=lambda reply: reply[1]):
-            before = last.get(process)
-            if before is not None and before[0] >= index:
-                text = (
-                    f"{name} was applied at {index[0]}, but {before[1]}, which was proposed before, at {before[0][0]}"
-                )
-                raise self._checker.violated("proposal order", text)
-            last[process] = index, name
 
     def _replica(self, version: Version) -> Any:
         """Return a machine outside the cluster. A store gives it a working directory, if it needs one."""

@@ -111,7 +111,7 @@ class Task:
 class Attempt:
     """One call to one node, for one task or for several at once."""
 
-    __slots__ = ("ask", "deadline", "moment", "open", "order", "process", "since_ms", "tasks", "timer")
+    __slots__ = ("ask", "deadline", "moment", "open", "process", "since_ms", "tasks", "timer")
 
     def __init__(self, tasks: list[Task], process: Process) -> None:
         self.tasks = tasks
@@ -120,8 +120,6 @@ class Attempt:
         """Timeout, forward and style: see :meth:`Task.send`."""
         self.deadline = 0.0
         """The time by which the node must respond, on the clock of its process."""
-        self.order = 0
-        """The number of this attempt among those of all clients."""
         self.moment = 0
         """The value of :attr:`Evidence.moment` when the request arrived."""
         self.since_ms = 0.0

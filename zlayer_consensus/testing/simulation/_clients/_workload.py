@@ -91,7 +91,6 @@ class Workload:
         self.idle_until = 0.0
         """The simulated time before which the clients start no operation."""
         self._waiting: dict[Attempt, None] = {}
-        self._order = 0
         self._ordered: list[tuple[Process, Task]] = []
         """The first attempts of commands with the default options, in the order of their calls."""
 
@@ -168,8 +167,6 @@ class Workload:
         process, (timeout, forward, style) = attempt.process, attempt.ask
         limit = self._usual_timeout if timeout is None else timeout
         attempt.deadline = process.clock.seconds() + limit * 1.01 + 0.002
-        self._order += 1
-        attempt.order = self._order
         attempt.since_ms = self._working.least_ms
         attempt.moment = self._checker.evidence.moment
         self._working.registrations += sum(task.name == "register" for task in attempt.tasks)
@@ -210,7 +207,7 @@ class Workload:
             if isinstance(error, CallFailed) and task.effect:  # in the form in which it is kept
                 error = DomainError(error.code, str(error), error.attributes())
             if isinstance(error, DomainError) and task.effect:
-                self._executed(task, attempt, None, error)
+                self._executed(task, None, error)
             else:
                 kind, code = self._classify(error, task, attempt.process)
                 if kind == "refused":
@@ -223,7 +220,7 @@ class Workload:
             index, value = result if isinstance(result, Applied) else (None, result)
             value = attempt.process.version.client_result(task.raw, value)
             # A repeated command of a session has an entry of its own, at which it is not applied again.
-            place = self._executed(task, attempt, None if task.session or task.is_retried else index, value)
+            place = self._executed(task, None if task.session or task.is_retried else index, value)
             result = place or None, value
         if kind == "ok" and (task.session or task.name == "register"):
             self._working.used(task.session or result, attempt.since_ms)
@@ -254,7 +251,7 @@ class Workload:
             raise self._checker.violated("sessions", f"{task.name} of a session of its own: {error}")
         return "refused", error.code
 
-    def _executed(self, task: Task, attempt: Attempt, index: int | None, value: Any) -> int:
+    def _executed(self, task: Task, index: int | None, value: Any) -> int:
         """Check a response that reports a command as applied, and that a retry gets the same result (H-82).
 
         :returns: the index at which it was applied; 0 if that is ambiguous.
@@ -263,10 +260,6 @@ class Workload:
         outcome = (place, self._ledger.outcome(task.raw, value))
         if task.first is None:
             task.first = outcome
-            if task.sent == 1 and place and not task.is_retried:
-                self._ledger.replies.append(
-                    (attempt.process, self._place(task, attempt), self._ledger.rank(task.raw, place), task.name)
-                )
         elif task.session and (task.first[1] != outcome[1] or (place and task.first[0] not in (0, place))):
             what = f"{task.name} {task.sequence} of session {task.session}"
             text = f"{what} had {self._show(task.first)}, and has {self._show(outcome)} when it is asked again"
@@ -275,10 +268,6 @@ class Workload:
 
     def _show(self, outcome: tuple[int, bytes]) -> str:
         return f"{self._ledger.show_outcome(outcome[1])} at {outcome[0]}"
-
-    @staticmethod
-    def _place(task: Task, attempt: Attempt) -> int:
-        return attempt.order * 100 + attempt.tasks.index(task)
 
     def _refused(self, task: Task) -> None:
         task.refused += 1
