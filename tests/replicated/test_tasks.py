@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
@@ -100,6 +101,10 @@ class ShopInTable(Methods, ReplicatedDatabase):
 def _clear() -> None:
     ATTEMPTS.clear()
     OUTSIDE.clear()
+
+
+def started() -> list[str]:
+    return [f"{address}{number}" for address, _, number in ATTEMPTS]
 
 
 class FieldsTests(ClassTestCase):
@@ -201,27 +206,53 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(3)
         self.assertEqual(len(ATTEMPTS), 1)
 
-    def test_task_whose_attempt_was_lost_runs_alone(self) -> None:
-        OUTSIDE.update(a=[inf, 2], b=[inf, 2], c=[2])
+    def restart_leader(self) -> None:
+        self.restart(self.cluster.leader().node_id)
+
+    def hand_over(self) -> None:
+        self.cluster.result(self.cluster.leader().transfer_leadership())
+
+    def lose_attempts(self, *losses: Callable[[], object], then: float = inf) -> None:
+        """Let the tasks a and b lose an attempt in each of these ways; return soon after the next one has started."""
+        OUTSIDE.update({address: [inf] * len(losses) + [then] for address in "ab"})
         self.propose(Methods.pay(["a", "b"]))
         self.cluster.run(0.1)
-        self.kill_leader()
-        self.propose(Methods.pay(["c"]))
-        self.cluster.run(1.5)
-        self.propose(Methods.pay([], "mail"))
-        for after, started, ended in ((0.2, "abc", ""), (2, "abca", "c"), (2, "abcab", "ac")):
-            self.assertEqual(("".join(self.labels(after)), "".join(each[0] for each in ATTEMPTS)), (ended, started))
-        self.assertEqual(self.labels(2), ["a", "b", "c", "mail 1"])
+        for lose in losses:
+            ATTEMPTS.clear()
+            lose()
+            self.cluster.until(lambda: bool(ATTEMPTS))
+            self.cluster.run(0.3, step=0.02)
 
-    def test_tasks_that_hang_keep_a_lost_one_and_the_others_waiting_only_for_a_while(self) -> None:
-        OUTSIDE.update(a=[inf, inf], b=[inf])
-        self.propose(Methods.pay(["a"]))
-        self.cluster.run(0.1)
-        self.kill_leader()
-        self.propose(Methods.pay(["b"]))
-        self.cluster.run(2)
-        self.propose(Methods.pay([], "mail"))
-        self.assertEqual((self.labels(20), [each[0] for each in ATTEMPTS]), (["mail 1"], ["a", "b", "a"]))
+    def test_tasks_that_have_lost_an_attempt_in_one_crash_run_together_again(self) -> None:
+        self.lose_attempts(self.kill_leader)
+        self.assertEqual(started(), ["a2", "b2"])
+
+    def test_restarts_make_no_task_suspected_and_are_no_problem(self) -> None:
+        for ids in ([1], [1, 2, 3]):
+            self.start(self.kind, *ids)
+            self.lose_attempts(self.restart_leader, self.restart_leader)
+            self.assertEqual((started(), problems_of(self.cluster.leader(), "tasks_fail")), (["a3", "b3"], {}))
+
+    def test_handover_after_a_crash_makes_no_task_suspected(self) -> None:
+        self.lose_attempts(self.kill_leader, self.hand_over)
+        self.assertEqual((started(), problems_of(self.cluster.leader(), "tasks_fail")), (["a3", "b3"], {}))
+
+    def test_crashes_that_are_not_in_a_row_make_no_task_suspected(self) -> None:
+        self.lose_attempts(self.kill_leader, self.restart_leader, self.kill_leader)
+        self.assertEqual(started(), ["a4", "b4"])
+
+    def test_suspected_tasks_wait_for_each_other_without_a_slot_and_hold_up_no_other(self) -> None:
+        self.lose_attempts(self.kill_leader, self.kill_leader, then=2)
+        OUTSIDE["c"] = [inf]
+        self.propose(Methods.pay(["c"], "mail"))
+        self.assertEqual((self.labels(0.5), started()), (["mail 1"], ["a3", "c1"]))
+        self.assertEqual((self.labels(2), started()), (["a", "mail 1"], ["a3", "c1", "b3"]))
+
+    def test_suspected_task_that_hangs_keeps_another_one_waiting_only_for_a_while(self) -> None:
+        self.lose_attempts(self.kill_leader, self.kill_leader)
+        for seconds, attempts in ((9, ["a3"]), (2, ["a3", "b3"])):
+            self.cluster.run(seconds, step=0.05)
+            self.assertEqual(started(), attempts)
 
     def test_age_of_a_task_outlasts_a_leader_in_an_idle_cluster(self) -> None:
         OUTSIDE["a"] = [inf, inf]

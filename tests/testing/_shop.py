@@ -473,7 +473,7 @@ class Model:
         self, entry: Logged, task: str, key: bytes, failures: int, returned: bytes, error: str
     ) -> None:
         _expect("whether the attempt has started", failures < self._started.get(task_id(key), 0), True)
-        if error.startswith("AttemptLost"):
+        if error.startswith(("AttemptLost", "LeaderChanged")):
             return
         _expect("whether the attempt has run", (task_id(key), failures + 1) in self._runs, True)
         if (parcel := self._parcels[task_id(key)]) in self._tasks and not error:

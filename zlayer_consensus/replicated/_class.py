@@ -19,7 +19,7 @@ from ..errors import DomainError
 from ._definition import Definition, check_fields, definition_of, mark_constants
 from ._listing import change_call
 from ._methods import Method, command
-from ._records import HELD_MS, INVALID_RESULT, RETURNED, StoredCall
+from ._records import ATTEMPT_LOST, HELD_MS, INVALID_RESULT, LEADER_CHANGED, RETURNED, StoredCall
 from ._running import StoredCalls, Timers, running
 
 if TYPE_CHECKING:
@@ -116,15 +116,20 @@ class Replicated(Describable):
         """
         calls: StoredCalls = running(self, "calls")
         stored, now_ms = calls.get(key), self.context.elapsed_ms
-        # An invalid result counts from any attempt, like a valid one: the task has done its work.
-        if stored is not None and stored.due_ms != HELD_MS and error.startswith(f"{INVALID_RESULT}:"):
+        if stored is None:
+            return
+        kind, former_kind = error.partition(":")[0], stored.error.partition(":")[0]
+        if not error:
+            calls.put(key, None)
+            if returned:
+                calls.put(RETURNED + key[1:], StoredCall(returned, now_ms, now_ms))
+        elif kind == INVALID_RESULT and stored.due_ms != HELD_MS:
+            # It counts from any attempt, like a valid result: the task has done its work.
             calls.put(key, stored.failed(error, now_ms)._replace(due_ms=HELD_MS))
-            return
-        if stored is None or (error and stored.failures != failures):
-            return
-        calls.put(key, stored.failed(error, now_ms) if error else None)
-        if returned:
-            calls.put(RETURNED + key[1:], StoredCall(returned, now_ms, now_ms))
+        elif stored.failures == failures:
+            calls.put(key, stored.failed(error, now_ms))
+        elif stored.failures == failures + 1 and former_kind in (ATTEMPT_LOST, LEADER_CHANGED) and kind != ATTEMPT_LOST:
+            calls.put(key, stored._replace(error=error))  # the attempt is counted, but its own node knows better why
 
     @command(frees_space=True)
     def _zconsensus_change_timer(self, client: str, action: str, id: str) -> str:

@@ -6,7 +6,6 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from itertools import islice, takewhile
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
@@ -221,16 +220,22 @@ class ClassMachine(ABC):
         """See :meth:`IEvaluatingMachine.has_tasks`."""
         return any(queue.kind == TASK for queue in self.records.queues)
 
-    def due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+    def due_tasks(self, elapsed_ms: int, running: Mapping[str, str], with_suspected: bool) -> list[ITask]:
         """See :meth:`IEvaluatingMachine.due_tasks`."""
         found: list[ITask] = []
         busy = Counter(running.values())
         for (kind, method, _), calls in self.records.queues.items():
-            if kind == TASK:
-                slots = getattr(self.definition.methods.get(method), "concurrency", DEFAULT_CONCURRENCY) - busy[method]
-                due = takewhile(lambda each: each[0] <= elapsed_ms, calls.due)
-                for key in islice((key for _, key in due if task_id(key) not in running), max(0, slots)):
-                    found.append(DueTask(self.definition, key, StoredCall.decode(self.records.items[key])))
+            limit = getattr(self.definition.methods.get(method), "concurrency", DEFAULT_CONCURRENCY)
+            for due_ms, key in calls.due if kind == TASK else ():
+                if due_ms > elapsed_ms or busy[method] >= limit:
+                    break
+                if task_id(key) in running:
+                    continue
+                task = DueTask(self.definition, key, StoredCall.decode(self.records.items[key]))
+                if with_suspected or not task.is_suspected:
+                    with_suspected &= not task.is_suspected
+                    busy[method] += 1
+                    found.append(task)
         return found
 
     def all_tasks(self, substitutes: Mapping[str, Callable[..., object]]) -> list[ITask]:

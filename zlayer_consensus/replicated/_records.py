@@ -57,8 +57,10 @@ RecordChange: TypeAlias = tuple[bytes, bytes | None]
 
 HELD_MS: Final = NEVER_MS // 2
 """When a task is due that only an operator can run again. With ``NEVER_MS``, it would count as removed."""
-INVALID_RESULT, ATTEMPT_LOST = "InvalidTaskResult", "AttemptLost"
-"""The errors of a task that start with these names decide how it runs again. Version 0.3.0 takes them for any other."""
+INVALID_RESULT, ATTEMPT_LOST, LEADER_CHANGED = "InvalidTaskResult", "AttemptLost", "LeaderChanged"
+"""The errors of a task that start with these names decide how it runs again. To 0.4.0, the last is like any other."""
+SUSPECTED: Final = f"{ATTEMPT_LOST}: once again,"
+"""The start of the error of a task that has lost two or more attempts in a row."""
 
 _STORED_CALLS: Final = (TIMER, SCHEDULE, TASK, RETURNED)
 _HEAD: Final = Struct("<qQ?qIHH")
@@ -146,7 +148,7 @@ class Calls:
         self.set: SortedList[int] = SortedList()
         """For tasks, when each was enqueued."""
         self.errors: dict[bytes, str] = {}
-        """By key, for those that have failed; the latest last."""
+        """By key, for those that have failed; the latest last. An orderly change of the leader does not count."""
 
     def copy(self) -> Calls:
         """Return calls that can be changed independently."""
@@ -220,7 +222,7 @@ class Records:
             calls.due.add((stored.due_ms, key))
             if kind == TASK:
                 calls.set.add(stored.set_ms)
-            if stored.failures:
+            if stored.failures and not (kind == TASK and stored.error.startswith(f"{LEADER_CHANGED}:")):
                 calls.errors[key] = stored.error
 
     def next_command(self, context: ApplyContext) -> tuple[int, bytes] | None:

@@ -19,7 +19,7 @@ from ..node import InvalidTaskResult, ITask, describe
 from ._definition import Definition
 from ._draft import text_of
 from ._methods import Call
-from ._records import ATTEMPT_LOST, StoredCall, task_id
+from ._records import ATTEMPT_LOST, LEADER_CHANGED, SUSPECTED, StoredCall, task_id
 from ._running import CURRENT_TASK, MAX_CALL_BYTES, TaskInfo
 
 _OTHER_BYTES: Final = 512
@@ -73,7 +73,8 @@ class DueTask:
         self.call = stored.call
         self.method = method_in(stored.call)
         self.is_started = stored.is_started
-        self.was_lost = stored.error.startswith(f"{ATTEMPT_LOST}:")
+        self.is_suspected = stored.error.startswith(SUSPECTED) and not stored.is_started
+        self.failures = stored.failures
 
     def replaced(self, function: Callable[..., Any]) -> DueTask:
         """Return the task with a substitute for its function."""
@@ -81,13 +82,19 @@ class DueTask:
 
     def start(self) -> bytes:
         """See :meth:`ITask.start`."""
-        starting = self._definition.cls._zconsensus_start_task(self.method, self._key, self._stored.failures)
+        starting = self._definition.cls._zconsensus_start_task(self.method, self._key, self.failures)
         return self._definition.types.encode_request(starting)
 
     def give_up(self) -> bytes:
         """See :meth:`ITask.give_up`."""
-        attempt = f"attempt {self._stored.failures + 1} of {self.id}"
-        return self._ending(error=f"{ATTEMPT_LOST}: {attempt} has no outcome, because its leader has died or changed")
+        start = SUSPECTED if self._stored.error.startswith(f"{ATTEMPT_LOST}:") else f"{ATTEMPT_LOST}:"
+        attempt = f"attempt {self.failures + 1} of {self.id}"
+        return self._ending(error=f"{start} {attempt} has no outcome, because its leader has died or is cut off")
+
+    def hand_back(self) -> bytes:
+        """See :meth:`ITask.hand_back`."""
+        attempt = f"attempt {self.failures + 1} of {self.id}"
+        return self._ending(error=f"{LEADER_CHANGED}: {attempt} was running when its node ceased to lead")
 
     def run(self, max_bytes: int) -> tuple[bytes, BaseException | None]:
         """See :meth:`ITask.run`."""
@@ -103,14 +110,12 @@ class DueTask:
             return self._ending(error=text_of(invalid)), invalid
 
     def _ending(self, returned: bytes = b"", error: str = "") -> bytes:
-        ending = self._definition.cls._zconsensus_end_task(
-            self.method, self._key, self._stored.failures, returned, error
-        )
+        ending = self._definition.cls._zconsensus_end_task(self.method, self._key, self.failures, returned, error)
         return self._definition.types.encode_request(ending)
 
     def _attempt(self) -> object:
         call: Call = self._definition.types.decode_task(self._stored)
-        CURRENT_TASK.set(TaskInfo(self.id, self._stored.failures + 1))
+        CURRENT_TASK.set(TaskInfo(self.id, self.failures + 1))
         result = (self._function or call.method.function)(**call.passed)
         return _run_in_new_loop(result) if inspect.iscoroutine(result) else result
 

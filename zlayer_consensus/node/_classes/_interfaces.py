@@ -93,13 +93,17 @@ class ITask(Interface):
     method: str = Attribute("The name of its method.")
     call: bytes = Attribute("The encoded call.")
     is_started: bool = Attribute("Whether the state records an attempt that has no outcome.")
-    was_lost: bool = Attribute("Whether its last failure is that of an attempt without an outcome.")
+    is_suspected: bool = Attribute("Whether it is not started, and its last two attempts were given up.")
+    failures: int = Attribute("The number of its attempts that have ended.")
 
     def start() -> bytes:
         """Return the encoded command that records an attempt. It is refused if that must not run."""
 
     def give_up() -> bytes:
         """Return the encoded command that records the failure of an attempt which has no outcome."""
+
+    def hand_back() -> bytes:
+        """Return the encoded command that ends an attempt whose node is alive. It overrules :meth:`give_up`."""
 
     def run(max_bytes: int) -> tuple[bytes, BaseException | None]:
         """Make one attempt, in any thread; return the encoded command that records its outcome, and its exception.
@@ -215,10 +219,11 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def has_tasks() -> bool:
         """Return whether the applied state has any task. It must be quick."""
 
-    def due_tasks(elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+    def due_tasks(elapsed_ms: int, running: Mapping[str, str], with_suspected: bool) -> list[ITask]:
         """Return the tasks to start, within the limit of each method. The cost does not grow with their backlog.
 
         :param running: the method of each task that is running, by its id.
+        :param with_suspected: whether one suspected task may be among them. The others take no slot.
         """
 
     def count_tasks(elapsed_ms: int) -> dict[str, TaskStatus]:

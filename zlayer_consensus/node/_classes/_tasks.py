@@ -29,8 +29,9 @@ from ._releases import Releases
 _POLL_SECONDS: Final = 0.25
 _HANGS_SECONDS: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 3.0
-_ALONE_SECONDS: Final = 10.0
-"""Tasks have no time limit. So none keeps another one waiting for longer, just because one of them has to run alone."""
+_ALONE_SECONDS: Final = 5.0
+"""For each of its failures, a suspected task keeps the other suspected ones waiting for so long at most. It may hang,
+so there is a limit. That grows, so that a long task can end at last before the one that kills their process starts."""
 
 
 class _Running(NamedTuple):
@@ -64,6 +65,8 @@ class Tasks(Part):
         self._submit = submit
         self._timer = Timer(node.clock, self._check)
         self._running: dict[str, _Running] = {}
+        self._own_attempts: dict[str, ITask] = {}
+        """By id, the running tasks whose start is recorded, and that were not handed back."""
         self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
         self.choose: Callable[[ITask], ITask | None] = lambda task: task
         """Returns what is to run for a task, or None to leave it waiting. Only tests and simulations replace this."""
@@ -71,41 +74,48 @@ class Tasks(Part):
 
     def update(self) -> None:
         """Check for tasks soon. Call this after entries were applied, and after a change of the role."""
-        if self._core.leads and self._machine.has_tasks():
+        if self._own_attempts or (self._core.leads and self._machine.has_tasks()):
             self._timer.start_by(self._clock.seconds())
+
+    def _hand_back(self) -> None:
+        """Record that the running attempts have not killed this node. They go on, and their success still counts."""
+        tasks, self._own_attempts = self._own_attempts, {}
+        for task in tasks.values():
+            _ = self._lifecycle.background(partial(self._propose, task.hand_back()), "running tasks")
 
     def _check(self) -> None:
         core = self._core
-        if not core.leads or not self._machine.has_tasks() or self._lifecycle.leaving:
+        if not core.leads or self._lifecycle.leaving:
+            self._hand_back()
+            return
+        if not self._machine.has_tasks():
             return
         self._timer.start(_POLL_SECONDS)  # for those that wait after a failure
         is_current = self._state.term == core.term and self._state.readable and self._releases.is_leading
         if not is_current or not core.takes_proposals or core.full_members:
             return
         running = {name: each.task.method for name, each in self._running.items()}
-        due = self._machine.due_tasks(core.advance_time(self._clock.seconds()), running)
-        for task in self._to_start([task for task in map(self.choose, due) if task is not None]):
-            self._running[task.id] = _Running(task, self._clock.seconds())
+        now = self._clock.seconds()
+        has_suspected = any(
+            each.task.is_suspected and now < each.started + _ALONE_SECONDS * each.task.failures
+            for each in self._running.values()
+        )
+        due = self._machine.due_tasks(core.advance_time(now), running, not has_suspected)
+        for task in filter(None, map(self.choose, due)):
+            self._running[task.id] = _Running(task, now)
             _ = self._lifecycle.background(partial(self._run, task), "running tasks")
-
-    def _to_start(self, due: list[ITask]) -> list[ITask]:
-        """Choose among due tasks. One that may have killed a leader runs alone, so that no other shares its fate."""
-        if abandoned := [each for each in due if each.is_started]:
-            return abandoned
-        recent = [each.task for each in self._running.values() if self._clock.seconds() < each.started + _ALONE_SECONDS]
-        if lost := [each for each in due if each.was_lost]:
-            return [] if recent else lost[:1]
-        return [] if any(each.was_lost for each in recent) else due
 
     async def _run(self, task: ITask) -> None:
         if task.is_started:
-            text = (
-                "node {node} finds an attempt of the task {method} ({id}) without an outcome; the next one runs alone"
-            )
+            text = "node {node} finds an attempt of the task {method} ({id}) without an outcome, and runs it again"
             self._logs[task.method].log(text, node=self._me.node_id, method=task.method, id=task.id)
             await self._propose(task.give_up())
         elif await self._commit_start(task):
-            await self._propose(await self._attempt(task))
+            self._own_attempts[task.id] = task
+            self.update()  # this node may have ceased to lead meanwhile
+            ending = await self._attempt(task)
+            self._own_attempts.pop(task.id, None)
+            await self._propose(ending)
         del self._running[task.id]
         self.update()
 
@@ -165,6 +175,7 @@ class Tasks(Part):
 
     async def finish(self) -> None:
         """Before a shutdown, give the running tasks a few seconds. No further one starts."""
+        self._hand_back()  # now, since the other members may be stopping, too
         end = self._clock.seconds() + _SHUTDOWN_SECONDS
         while self._running and self._lifecycle.running and self._clock.seconds() < end:
             await self._lifecycle.sleep(self._config.heartbeat_interval / 4)

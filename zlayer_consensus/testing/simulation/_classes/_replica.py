@@ -104,9 +104,10 @@ class ClassReplica:
         self._ledger.evaluates(self._name, release, core.committed_membership, core.membership.all_voters)
         return Proxy(draft, {"evaluate_stored": evaluate_stored})
 
-    def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str]) -> list[ITask]:
+    def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str], with_suspected: bool) -> list[ITask]:
         """Return only substitutes. A task's own function would have real effects, outside the simulation."""
-        tasks = [each for each in self.machine.due_tasks(elapsed_ms, running) if each.method in self._substitutes]
+        due = self.machine.due_tasks(elapsed_ms, running, with_suspected)
+        tasks = [each for each in due if each.method in self._substitutes]
         for task in tasks:
             self._reach()
             self._ledger.starts_task(self._name, task.id, self.machine)
