@@ -12,7 +12,9 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of, propose_all
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, TransferFailed
-from zlayer_consensus.node import ChunkSizes
+from zlayer_consensus.node import ChunkSizes, Evaluated
+from zlayer_consensus.node._classes import _takeover
+from zlayer_consensus.raft import EntryKind, NewEntry
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -168,6 +170,22 @@ class DeployTests(ReleaseTestCase):
         self.assertTrue(self.propose(Second.buy("A1"), new))
         self.assertEqual(self.query(First.count(), self.leader), 1)
         self.assertEqual([node.metrics().release.number for node in (self.leader, new)], [1, 2])  # type: ignore[union-attr]
+
+    def test_follower_does_not_take_a_takeover_for_the_empty_entry_that_it_has_forwarded(self) -> None:
+        self.patch(_takeover, "TAKEOVER", b"")  # as version 0.4.0 writes it
+        follower = self.cluster.nodes[self.other]
+        self.propose(First.hold("A2"), follower)
+        self.restart(self.one, Second)
+        self.cluster.network.link(follower.peer_address, self.leader.peer_address).reply_loss = 1
+        drops_replies = parts(follower).proposals.submit(NewEntry(b"", EntryKind.SESSION, 1, 1), None)
+        self.cluster.outcome(drops_replies)
+        self.assertEqual((self.cluster.leader().node_id, follower.metrics().stopped), (self.one, False))
+
+    def test_takeover_never_has_an_empty_call_at_which_the_former_version_would_stop(self) -> None:
+        last = self.deploy(self.one, Second).metrics().last_applied
+        entries = self.cluster.result(self.cluster.logs[self.one].read(1, last, 1 << 20))
+        calls = [Evaluated.decode(each.payload).call for each in entries if each.kind == EntryKind.COMMAND]
+        self.assertEqual((calls.count(b""), calls.count(b"_zconsensus_takeover")), (0, 2))
 
     def test_argument_that_equals_the_old_default_keeps_its_value_and_an_omitted_one_gets_the_new_default(self) -> None:
         self.propose(First.hold("A2", expires=15))

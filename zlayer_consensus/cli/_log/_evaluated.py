@@ -13,6 +13,7 @@ from ...node import (
     EvaluatedKind,
     application_of,
     decode_calls,
+    migrations_in,
     open_reply,
     shapes_in,
 )
@@ -56,7 +57,7 @@ class EvaluatedEntries:
         if call == VERDICT:
             fields["evaluated"], line = "verdict", "PROBATION"
         elif kind in MIGRATION_KINDS:
-            number, names = int.from_bytes(outcome), call.decode()
+            number, names = int.from_bytes(outcome), migrations_in(call)
             fields |= {"part": number + 1, "migrations": names.split(", ") if names else []}
             which = "last part" if kind == EvaluatedKind.LAST_PART else "part"
             line = f"MIGRATION {names}" if names else "RELEASE"

@@ -162,7 +162,8 @@ class ChangeApplier(Part):
             value, published = self._finish(step)
             kind, _, call, _, changes = step.evaluated
             has_changed = step.checksum is not None and bool(changes) and kind != EvaluatedKind.PART and call != VERDICT
-            yield Outcome(step.entry, has_changed, published, call, value, None, seconds)
+            command = call if kind in (EvaluatedKind.CALL, EvaluatedKind.REPETITION) else None
+            yield Outcome(step.entry, has_changed, published, command, value, None, seconds)
 
     def _finish(self, step: _Step) -> tuple[object, Sequence[Change]]:
         """Record an entry whose changes are visible; return the outcome for its callers, and what subscribers get."""

@@ -12,6 +12,8 @@ MAX_ENTRY_BYTES: Final = 8 << 20
 """The limit for the call, the result and the changes of one command together."""
 VERDICT: Final = b"_zconsensus_verdict"
 """The ``call`` of a last part that only records how a release has done on probation."""
+TAKEOVER: Final = b"_zconsensus_takeover"
+"""The ``call`` of a takeover without migrations. Version 0.4.0 leaves it empty, which can stop its followers."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
 _CALL_HEAD: Final = Struct("<QQII")
@@ -101,6 +103,11 @@ def decode_calls(data: bytes) -> list[SharedCall]:
     if end != size or not calls:
         raise ValueError("it is not a list of calls")
     return calls
+
+
+def migrations_in(call: bytes) -> str:
+    """Return the names in the ``call`` of a part, separated by commas; nothing if no migration has run."""
+    return "" if call == TAKEOVER else call.decode()
 
 
 def next_checksum(payload: bytes) -> int:

@@ -10,7 +10,7 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._execution._runner import Job, Runner
 from .._processor_parts import ProcessorParts
-from ._entry import VERDICT, Evaluated, EvaluatedKind, next_checksum
+from ._entry import TAKEOVER, VERDICT, Evaluated, EvaluatedKind, next_checksum
 from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._leader_draft import LeaderDraft
 from ._releases import Releases
@@ -104,7 +104,7 @@ class Takeover(Part):
         for number, start in enumerate(range(0, len(changes), size)):
             kind = EvaluatedKind.PART if start + size < len(changes) else EvaluatedKind.LAST_PART
             payload = Evaluated(
-                kind, checksum, names.encode(), number.to_bytes(4), changes[start : start + size]
+                kind, checksum, names.encode() or TAKEOVER, number.to_bytes(4), changes[start : start + size]
             ).encode()
             checksum = next_checksum(payload)
             # Without migrations, it only records the release, which has to lead before commands can free space.

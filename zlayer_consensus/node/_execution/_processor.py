@@ -25,7 +25,7 @@ class Outcome(NamedTuple):
 
     :param has_changed: whether it may have changed the machine's state.
     :param changes: for the subscribers, if there are any.
-    :param command: of a ``COMMAND`` entry, as it was proposed.
+    :param command: as it was proposed; None unless the entry is the command of a single caller.
     :param value, codec: for the caller of that command; see :func:`~._replies.for_caller`. A :class:`SharedReplies`
         has a value for each of the calls that share the entry.
     :param seconds: how long it took.
@@ -34,7 +34,7 @@ class Outcome(NamedTuple):
     entry: Entry
     has_changed: bool = False
     changes: Sequence[Change] = ()
-    command: bytes = b""
+    command: bytes | None = None
     value: Any = None
     codec: Codec | None = None
     seconds: float = 0.0

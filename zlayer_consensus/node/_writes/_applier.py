@@ -215,7 +215,7 @@ class Applier(Part):
             self._apply_own(entry)
         for change in changes:
             self._observers.publish(change)
-        if kind == _COMMAND:
+        if command is not None:
             self._forwards.applied(index, command, value, codec)
         self._proposals.settle(index, term, value, codec)
 

@@ -78,13 +78,13 @@ class _Sent:
     proposals: list[Proposal]
     moved_at: float
     size: int = attrs.field(init=False)
-    payloads: set[bytes] = attrs.field(init=False)
+    commands: set[bytes] = attrs.field(init=False)
     results: dict[int, bytes | None] = attrs.Factory(dict)
     """By index, the large results that its commands have had at this node."""
 
     def __attrs_post_init__(self) -> None:
         self.size = sum(len(each.entry.payload) for each in self.proposals)
-        self.payloads = {each.entry.payload for each in self.proposals}
+        self.commands = {each.entry.payload for each in self.proposals if each.entry.kind == EntryKind.COMMAND}
 
 
 class _AwaitingApply(NamedTuple):
@@ -370,7 +370,7 @@ class ForwardClient(Part):
         """
         keepers = [self._missing] if index in self._missing else []
         for sent in self._in_flight:
-            if command in sent.payloads and len(sent.results) < 2 * MAX_FORWARDED:
+            if command in sent.commands and len(sent.results) < 2 * MAX_FORWARDED:
                 keepers.append(sent.results)
         if keepers:
             with suppress(ConsensusError):  # the leader reports that

@@ -22,6 +22,7 @@ from ....node import (
     PausingQuery,
     call_failed,
     decode_calls,
+    migrations_in,
     next_checksum,
     open_reply,
 )
@@ -127,12 +128,12 @@ class ClassLedger(Ledger):
             self._parts = [*self._parts, changes] if int.from_bytes(outcome) else [changes]
             if kind == EvaluatedKind.PART:
                 return
-            logged, changes = [Logged(entry.index, elapsed_ms, migrations=call.decode())], b"".join(self._parts)
+            logged, changes = [Logged(entry.index, elapsed_ms, migrations=migrations_in(call))], b"".join(self._parts)
             commands: list[tuple[bytes | None, bytes]] = [(None, outcome)]
             if call == VERDICT:
                 self._verdicts.add(entry.index)
             else:
-                self._counts["migration"] += bool(call)
+                self._counts["migration"] += bool(migrations_in(call))
                 self._runs = {name: runs[-1:] for name, runs in self._runs.items()}
         else:
             calls = decode_calls(call) if kind == EvaluatedKind.CALLS else [(entry.session, 0, call, outcome)]
