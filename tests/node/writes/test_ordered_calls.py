@@ -312,7 +312,7 @@ class SessionTests(OrderTestCase):
         results = self.cluster.result(during)
         self.assertCountEqual(results, range(101, 401))
         self.leader = self.cluster.leader()
-        self.cluster.until(lambda: self.leader.metrics().cluster_toolkit_level == ORDERED_LEVEL)
+        self.cluster.until(lambda: self.leader.metrics().cluster_toolkit_level >= ORDERED_LEVEL)
         self.cluster.settle()
         self.assertLess(self.entries_for(lambda: self.call(range(400, 500))), 10)
         self.assertGreater(self.propose(Notes.new_id()), last_id + 400)
