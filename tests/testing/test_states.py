@@ -22,7 +22,7 @@ from tests.kits.applications.functions import function_application
 from tests.kits.applications.limiters import limiter, upgrade
 from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, IStateMachine
 from zlayer_consensus.errors import DomainError, TypesChanged
-from zlayer_consensus.node._state._pauses import Pauses
+from zlayer_consensus.node._state._pauses import ApplyPauses
 from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
@@ -112,14 +112,14 @@ class ApplyFunctionTests(StatesTestCase):
 
     @pytest.mark.slow
     def test_encoding_the_state_takes_simulated_time(self) -> None:
-        run, seconds = Pauses.run, []
+        run, seconds = ApplyPauses.run, []
 
-        async def timed(pauses: Pauses, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
+        async def timed(pauses: ApplyPauses, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
             result = await run(pauses, purpose, steps)
             seconds.append(result[1])
             return result
 
-        self.patch(Pauses, "run", timed)
+        self.patch(ApplyPauses, "run", timed)
         self.passes(Scenario(function_application({}, tally), commands=keys), (2, 12))
         self.assertGreater(max(seconds), 0)
 

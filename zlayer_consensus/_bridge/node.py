@@ -15,7 +15,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList, Defer
 
 from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
-from ..client import Ending
+from ..client import EndSignal
 from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
@@ -100,8 +100,8 @@ class BaseNode(Generic[Request, Response, State]):
         self._wait = wait
         self._reactor = private_reactor()
         self._started: NodeService[Request, Response, State] | None = None
-        self._stopped = Ending()
-        self._working: set[Ending] = set()
+        self._stopped = EndSignal()
+        self._working: set[EndSignal] = set()
         self._exit_trigger: Any = None
         self._subscriptions: deque[Callable[[], None]] = deque()
         """Those that the reactor's thread has yet to make."""
@@ -181,7 +181,7 @@ class BaseNode(Generic[Request, Response, State]):
             self._reactor.check_process()
             if self._stopped.has_happened:
                 raise NodeStopped(self._started.error)
-        ended = Ending()
+        ended = EndSignal()
 
         def start() -> None:
             with suppress(NodeStopped):
@@ -207,7 +207,7 @@ class BaseNode(Generic[Request, Response, State]):
         async def run(_node: object, leadership: Leadership[Request, Response]) -> None:
             outcomes: DeferredQueue[BaseException | None] = DeferredQueue()
             stop = start(leadership, lambda error: self._reactor.post(partial(outcomes.put, error)))
-            self._working.add(ended := Ending())
+            self._working.add(ended := EndSignal())
             try:
                 error = await outcomes.get()
             except CancelledError:
@@ -241,12 +241,12 @@ class BaseChanges(Generic[Request, Response]):
 
 
 class _Buffer:
-    def __init__(self, stopped: Ending) -> None:
+    def __init__(self, stopped: EndSignal) -> None:
         self.changes: deque[Change] = deque()
         self._stopped = stopped
         self._skipped = 0
         """The index of the last change that was left out; 0 if the reader has been told about it."""
-        self._arrived = Ending()
+        self._arrived = EndSignal()
 
     def append(self, change: Change) -> None:
         """Keep a copy of a change, unless the reader is too far behind."""
@@ -261,7 +261,7 @@ class _Buffer:
     async def wait(self) -> None:
         """Wait until there is a change, or the node has stopped."""
         if not self.changes and not self._skipped:
-            self._arrived = Ending()
+            self._arrived = EndSignal()
             await race([self._arrived.wait(), self._stopped.wait()])
         if self._skipped and not self.changes:
             self.changes.append(SnapshotRestored(self._skipped))

@@ -20,7 +20,7 @@ from ..errors import (
     OutcomeUnknown,
     ResultUnavailable,
 )
-from .retries import SILENCE_TIMEOUT, is_temporary, pauses
+from .retries import SILENCE_TIMEOUT, is_temporary, retry_delays
 
 _T = TypeVar("_T")
 
@@ -43,7 +43,7 @@ async def retry(
     :param in_session: whether such a write can be repeated.
     """
     end = clock.seconds() + timeout
-    limit, delays, unknown = silence or SILENCE_TIMEOUT, pauses(), ""
+    limit, delays, unknown = silence or SILENCE_TIMEOUT, retry_delays(), ""
     try:
         while True:
             started = clock.seconds()

@@ -14,7 +14,7 @@ SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which a first attempt ends."""
 
 
-def pauses() -> Iterator[float]:
+def retry_delays() -> Iterator[float]:
     """Iterate over the seconds between attempts. An election takes a few such pauses."""
     return backoff(0.05, 0.5)
 

@@ -11,7 +11,7 @@ from ._calls import Calls as Calls
 from ._cluster import ClusterClient as ClusterClient
 from ._cluster_calls import ClusterCalls as ClusterCalls
 from ._drivers._deferreds import deferred_method as deferred_method
-from ._drivers._deferreds import Ending as Ending
+from ._drivers._deferreds import EndSignal as EndSignal
 from ._drivers._driver import JSON as JSON
 from ._drivers._driver import Request as Request
 from ._json import JsonClient as JsonClient

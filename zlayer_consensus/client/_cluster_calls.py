@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
 from .._callers import waiting
-from .._callers.retries import is_temporary, pauses
+from .._callers.retries import is_temporary, retry_delays
 from .._callers.timeouts import check_timeout
 from .._member_calls import check_member, check_role
 from .._util.functions import check_function
@@ -115,7 +115,7 @@ class ClusterCalls:
         """Ask one member after another until one knows a leader; return its id."""
         self.check()
         check_timeout(timeout, is_wait=True)
-        driver, delays = self.connection.caller.driver, pauses()
+        driver, delays = self.connection.caller.driver, retry_delays()
         end = math.inf if timeout is None else driver.seconds() + timeout
         while True:
             seconds = min(self.timeout, end - driver.seconds()) if timeout else self.timeout

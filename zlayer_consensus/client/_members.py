@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from .._callers.retries import RETRY_STATUSES, SILENCE_TIMEOUT, pauses
+from .._callers.retries import RETRY_STATUSES, SILENCE_TIMEOUT, retry_delays
 from .._callers.waiting import Event, reply_margin, wait
 from .._encoding.calls import CallKind
 from ..errors import (
@@ -148,7 +148,7 @@ class Members:
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)
         attempts = _Attempts(retry, request.silence or self._silence)
-        delays = pauses()
+        delays = retry_delays()
         pause = next(delays)
         tried: set[str] = set()
         while True:

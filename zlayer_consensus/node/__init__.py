@@ -15,7 +15,7 @@ __all__ = [
     "InitialMember",
     "Leadership",
     "ProblemKind",
-    "Serving",
+    "ServerInterface",
     "SnapshotRestored",
     "TimerFired",
     "Wait",

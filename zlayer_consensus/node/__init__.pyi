@@ -19,7 +19,7 @@ from ._base._problems import BACKGROUND_FAILED as BACKGROUND_FAILED
 from ._execution._replies import describe as describe
 from ._execution._replies import call_failed as call_failed
 from ._snapshots._backup import BackupReader as BackupReader
-from ._serving import Serving as Serving
+from ._server_interface import ServerInterface as ServerInterface
 from ._state._recovery import recover as recover
 from ._state._sessions import decode_registration as decode_registration
 from ._state._sessions import SessionTable as SessionTable

@@ -23,7 +23,7 @@ from ._members import _operations as ops
 from ._members._admin import membership_of
 from ._parts import Parts
 from ._runtime import Runtime
-from ._serving import Serving
+from ._server_interface import ServerInterface
 from ._wait import wait_at_most
 
 _CHECK_BYTES = 16 << 10
@@ -34,7 +34,7 @@ class Administration(MemberCalls):
     """A base of ``ConsensusNode``. A follower forwards changes to the leader, unless ``forward`` is False."""
 
     _runtime: Runtime
-    serving: Serving
+    serving: ServerInterface
 
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
         """See :meth:`MemberCalls.members <zlayer_consensus.MemberCalls.members>`."""

@@ -19,7 +19,7 @@ from ._execution._method_counts import MethodCounts
 from ._execution._proposal import Proposal
 from ._state._applied import AppliedState
 from ._state._digests import Digests
-from ._state._pauses import Pauses
+from ._state._pauses import ApplyPauses
 from ._state._space import Space
 from ._writes._appended import AppendedProposals
 
@@ -33,7 +33,7 @@ class ProcessorParts:
     store: IStateMachineStore
     applied: AppliedState
     space: Space
-    pauses: Pauses
+    pauses: ApplyPauses
     digests: Digests
     deadlines: Deadlines
     appended: AppendedProposals

@@ -936,12 +936,12 @@ class ClusterTests(SynchronousTestCase):
 class FakeNodeTests(SynchronousTestCase):
     def test_fake_node_has_the_method_signatures_of_the_real_node(self) -> None:
         """The real node must accept every call that the API makes on the fake."""
-        from zlayer_consensus.node import ConsensusNode, Serving
+        from zlayer_consensus.node import ConsensusNode, ServerInterface
 
         for name, fake in inspect.getmembers(FakeNode):
             if name.startswith("_") or name == "release":
                 continue
-            owner = Serving if hasattr(Serving, name) else ConsensusNode
+            owner = ServerInterface if hasattr(ServerInterface, name) else ConsensusNode
             real = getattr(owner, name.removesuffix("_with_index"))  # which passes its options to propose
             self.assertEqual(isinstance(fake, property), isinstance(real, property), name)
             if callable(fake):

@@ -22,7 +22,7 @@ from zlayer_consensus.errors import (
     TransferFailed,
 )
 from zlayer_consensus.kv import TYPES, KeyValueMachine
-from zlayer_consensus.node import Applied, BackupReader, Serving
+from zlayer_consensus.node import Applied, BackupReader, ServerInterface
 from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
     AddLearner,
@@ -104,7 +104,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
     # --- the public interface
 
-    check_session = Serving.check_session
+    check_session = ServerInterface.check_session
 
     @property
     def is_leader(self) -> bool:

@@ -77,12 +77,12 @@ class LeaderWorkLifecycleTests(LeaderWorkTestCase):
         self.cluster.result(propose_all(self.leader, [["add", "n", 1]] * 3))
         self.assertEqual(self.follower.machine.state, {}, "the followers do not know of the commit yet")
         for node in self.cluster.followers():
-            parts(node).applier.pause()
+            parts(node).applier.disable()
         self.cluster.crash(self.leader.node_id)
         leader = self.cluster.leader()
         self.cluster.run(1.0)
         self.assertEqual(len(work.started), 1)
-        parts(leader).applier.resume()
+        parts(leader).applier.enable()
         self.cluster.until(lambda: len(work.started) == 2)
         self.assertEqual(work.states[1], {"n": 3})
 

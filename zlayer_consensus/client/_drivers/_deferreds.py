@@ -29,7 +29,7 @@ def deferred_method(
     return named_like(original, method, "Deferred[{}]")
 
 
-class Ending:
+class EndSignal:
     """The end of a client, a watch, a lease or a lock. It happens once, with an error or in order."""
 
     def __init__(self) -> None:

@@ -139,7 +139,7 @@ class Host(Generic[Request, Response, State]):
             and return encoded data. ``propose(principal, data, *, session, sequence, timeout)`` returns an
             :class:`~zlayer_consensus.node.Applied`. ``query(principal, data, *, timeout, on_part)`` reads this node's
             state, and may await ``on_part(data)`` to send a part of its result in advance. Both have to check rights,
-            and the first also the session, with :meth:`~zlayer_consensus.node.Serving.check_session`. A client
+            and the first also the session, with :meth:`~zlayer_consensus.node.ServerInterface.check_session`. A client
             without any right is refused before.
         :raises ValueError: if calls are served already, as they are if the types declare any for clients.
         """

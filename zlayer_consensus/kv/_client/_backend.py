@@ -14,9 +14,9 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..._callers.local_retries import ClockTiming
-from ..._callers.retries import is_temporary, pauses
+from ..._callers.retries import is_temporary, retry_delays
 from ..._callers.waiting import Slots
-from ...client import Ending
+from ...client import EndSignal
 from ...errors import ClientClosed, ConsensusError, DomainError
 from .._model import Changes, DeleteResult, Revoke, Watch
 from .._validation import validate
@@ -50,7 +50,7 @@ class Backend(Keys):
     def __init__(self, clock: IReactorTime, timeout: float, execute: Execute, read: Read, open_watch: _Open) -> None:
         super().__init__(timeout, execute, read, self._check_open)
         self.clock = clock
-        self.closed = Ending()
+        self.closed = EndSignal()
         self.check_thread: Callable[[], None] = lambda: None
         """Raises ``RuntimeError`` if the caller is not in the reactor's thread."""
         self.max_watches = self.max_lock_watches = math.inf
@@ -64,7 +64,7 @@ class Backend(Keys):
         self.waiter_slots = Slots(ClockTiming(clock), _WAITER_KEEPALIVES)
         self._open_watch = open_watch
         self._revocations: dict[Deferred[None], None] = {}
-        self._disconnected = Ending()
+        self._disconnected = EndSignal()
 
     def with_primitives(self, execute: Execute, read: Read, open_watch: _Open) -> Backend:
         """Return a backend with other primitives, which is closed together with this one."""
@@ -92,7 +92,7 @@ class Backend(Keys):
         :param what: names the attempt in the log.
         """
         warn_at: float | None = self.clock.seconds() + self.timeout
-        delays = pauses()
+        delays = retry_delays()
         failed = False
         while True:
             try:
@@ -119,7 +119,7 @@ class Backend(Keys):
                 first.callback(deleted)
 
         async def run() -> int | None:
-            for pause in pauses():
+            for pause in retry_delays():
                 if self._disconnected.has_happened:
                     break
                 try:

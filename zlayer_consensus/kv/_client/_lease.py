@@ -10,8 +10,8 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..._callers.retries import SILENCE_TIMEOUT, pauses
-from ...client import Ending
+from ..._callers.retries import SILENCE_TIMEOUT, retry_delays
+from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
 from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
 from ._backend import Backend
@@ -45,7 +45,7 @@ class Lease:
         self._is_waiting = is_waiting
         """Whether the lease only keeps a place in the queue of a lock."""
         self._clock = backend.clock
-        self._ended = Ending()
+        self._ended = EndSignal()
         self._sent = 0.0
         """When the last successful grant or keepalive was first sent."""
         self._timer: IDelayedCall | None = None
@@ -173,7 +173,7 @@ class Lease:
             sent, timeout = self._clock.seconds(), min(self.remaining, self._backend.timeout)
             return sent, await self._backend.execute(KeepAlive(self._id), timeout, silence) if timeout else None
 
-        silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), pauses()
+        silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), retry_delays()
         pause = self._sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         while self.alive:
             await self._backend.pause(max(0.0, pause))
@@ -188,6 +188,6 @@ class Lease:
             if not result.granted_ttl:
                 self.abandon("it was revoked, or has run out")
             elif self.alive:  # a late response revives nothing
-                self._sent, self._problem, delays = sent, "", pauses()
+                self._sent, self._problem, delays = sent, "", retry_delays()
                 pause = sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         self._check_time()

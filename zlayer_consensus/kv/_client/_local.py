@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from ..._access.rights import ANYBODY
 from ..._callers.local_retries import ClockTiming, retry
 from ..._callers.sessions import Sessions
-from ...client import Ending
+from ...client import EndSignal
 from ...errors import (
     ClientClosed,
 )
@@ -43,7 +43,7 @@ class LocalClient(BaseKeyValueClient):
         self._node = node
         self._service = KeyValueService(node)
         self._sessions = Sessions(ClockTiming(self.clock), self._register)
-        self._disconnected = Ending()
+        self._disconnected = EndSignal()
         self._stopped = node.when_stopped()
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)
 

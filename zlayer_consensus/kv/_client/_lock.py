@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
 from ..._callers.timeouts import check_timeout
-from ...client import Ending
+from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (
     Compare,
@@ -109,7 +109,7 @@ class Lock:
         self._value = value
         self._timeout = timeout
         self._created = 0
-        self._ended = Ending()
+        self._ended = EndSignal()
         self._lost: ConsensusError | None = None
         """A loss that only the release has revealed."""
         self._is_used = self._is_acquired = False

@@ -9,7 +9,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...client import Ending
+from ...client import EndSignal
 from ...errors import DomainError
 from .._model import KeyValue, Range, Watch
 from ._backend import Backend
@@ -42,7 +42,7 @@ class LockWatch:
         self._recent: deque[KeyValue] = deque()
         self._waiting: dict[bytes, dict[Deferred[bool], int]] = {}
         """For each key, who waits for its deletion, and after which revision."""
-        self._ended = Ending()
+        self._ended = EndSignal()
 
     async def is_deleted(self, key: bytes, revision: int) -> bool:
         """See :func:`is_deleted`."""

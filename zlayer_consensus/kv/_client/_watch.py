@@ -11,7 +11,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
 from ..._callers.timeouts import check_timeout
-from ...client import Ending
+from ...client import EndSignal
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
 from ._backend import Backend, OpenWatch
@@ -43,7 +43,7 @@ class WatchStream:
         self._fetching: Deferred[None] | None = None
         self._waiting: Deferred[None] | None = None
         self._failure: Failure | None = None
-        self._closed = Ending()
+        self._closed = EndSignal()
         self._unsubscribe: Callable[[], object] | None = None
         self._is_entered = False
 

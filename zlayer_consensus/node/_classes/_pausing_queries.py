@@ -20,7 +20,7 @@ from .._execution._method_counts import SLOW_SECONDS, MethodCounts
 from .._execution._queries import QueryCall
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
 from .._state._applied import SLICE_SECONDS
-from .._state._pauses import Pauses
+from .._state._pauses import ApplyPauses
 from ._interfaces import PausingQuery
 
 
@@ -50,7 +50,7 @@ class _Answer(NamedTuple):
 class PausingQueries(Part):
     """Runs the queries of one turn of the event loop as a batch, which ends after about 10 ms."""
 
-    def __init__(self, node: NodeContext, pauses: Pauses, deadlines: Deadlines, counts: MethodCounts) -> None:
+    def __init__(self, node: NodeContext, pauses: ApplyPauses, deadlines: Deadlines, counts: MethodCounts) -> None:
         super().__init__(node)
         self._pauses = pauses
         self._deadlines = deadlines

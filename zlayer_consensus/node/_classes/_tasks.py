@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from ..._access.admission import RefusalLog
-from ..._callers.retries import pauses
+from ..._callers.retries import retry_delays
 from ...errors import CallFailed, ConsensusError, DomainError
 from ...raft import NewEntry, RaftCore
 from ...status import Status, TaskStatus
@@ -163,7 +163,7 @@ class Tasks(Part):
 
     async def _propose(self, ending: bytes) -> None:
         """Repeat the command until it is applied here. It has no effect a second time."""
-        for pause in pauses():
+        for pause in retry_delays():
             try:
                 await self._submit(NewEntry(ending, frees=len(ending) < MAX_FREEING_BYTES // 4), None)
             except (DomainError, CallFailed):  # its result

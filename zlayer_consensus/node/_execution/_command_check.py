@@ -23,7 +23,7 @@ from ._replies import describe
 class CommandCheck(Part):
     """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced.
 
-    :param read_now: calls a function with the applied state, as a read does; see ``Reads.read_now``.
+    :param read_now: calls a function with the applied state, as a read does; see ``ReadQueue.read_now``.
     """
 
     def __init__(

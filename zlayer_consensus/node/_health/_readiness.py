@@ -87,8 +87,8 @@ class Readiness(Part):
         if self._lifecycle.leaving:
             return "the node is stopping"
         core, me = self._core, self._me.node_id
-        if self._state.withheld:
-            return self._state.withheld
+        if self._state.why_unreadable:
+            return self._state.why_unreadable
         lag = self._lag()
         if lag and self._receiver.waits_for_room():
             return "it has no disk space for the snapshot that it needs"
@@ -109,7 +109,7 @@ class Readiness(Part):
     def has_passed_barrier(self, since: float = float("-inf")) -> bool:
         """Return whether a barrier is complete that has started after a time; by default, whether any is."""
         _ = self._lag()  # notes the barriers that have become complete
-        return self._complete > since and not self._state.withheld
+        return self._complete > since and not self._state.why_unreadable
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""

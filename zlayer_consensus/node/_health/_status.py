@@ -36,7 +36,7 @@ class StatusReports(Part):
         self._metrics = metrics
 
     def ask(self, node_id: int, since_ms: int, timeout: float = _TIMEOUT) -> Deferred[tuple[Status, tuple[Event, ...]]]:
-        """Ask a member, which may be this node; see :meth:`Serving.ask_status`."""
+        """Ask a member, which may be this node; see :meth:`ServerInterface.ask_status`."""
         if node_id == self._me.node_id:
             return succeed((self._metrics(), self._node.events.since(since_ms)))
         return self._peers.call(node_id, StatusRequest(since_ms), timeout).addCallback(_decode)

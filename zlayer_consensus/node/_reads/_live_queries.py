@@ -20,7 +20,7 @@ from .._base._lifecycle import end_all
 from .._execution._method_counts import MethodCounts
 from .._execution._processor import CommandProcessor
 from .._state._applied import AppliedState
-from ._read_index import Reads
+from ._read_index import ReadQueue
 
 _SLICE_SECONDS: Final = 0.002
 _REST_FACTOR: Final = 9
@@ -88,7 +88,7 @@ class LiveQueries(Part):
         self,
         node: NodeContext,
         state: AppliedState,
-        reads: Reads,
+        reads: ReadQueue,
         processor: CommandProcessor,
         counts: MethodCounts,
         not_leader: Callable[[], NotLeader],

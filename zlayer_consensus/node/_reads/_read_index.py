@@ -42,7 +42,7 @@ class Read(Deferred[Any]):
         self.errback(self.no_leader or DeadlineExceeded("read", self.timeout))
 
 
-class Reads(Part):
+class ReadQueue(Part):
     """Gathers reads, asks the core for a read index, and executes them once that index is applied."""
 
     def __init__(

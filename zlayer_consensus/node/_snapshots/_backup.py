@@ -13,7 +13,7 @@ _CHUNK_BYTES: Final = 256 << 10
 
 
 class BackupReader:
-    """A backup that is read chunk by chunk, from :meth:`Serving.open_backup`. The node keeps it until it is closed.
+    """A backup to read in chunks, from :meth:`ServerInterface.open_backup`. The node keeps it until it is closed.
 
     :param check_running: raises ``NodeStopped`` once the node has stopped.
     """

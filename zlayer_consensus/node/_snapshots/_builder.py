@@ -126,7 +126,7 @@ class SnapshotBuilder(Part):
 
     @property
     def _may_start(self) -> bool:
-        return self._task is None and not self._lifecycle.over and not self._applied.withheld
+        return self._task is None and not self._lifecycle.over and not self._applied.why_unreadable
 
     @property
     def _is_ahead(self) -> bool:
@@ -140,7 +140,7 @@ class SnapshotBuilder(Part):
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
-        while self._applied.withheld:
+        while self._applied.why_unreadable:
             await self._lifecycle.sleep(_CHECK_POLL_SECONDS)
         wanted = self._applied.index
         while self._published() < wanted:
@@ -168,7 +168,7 @@ class SnapshotBuilder(Part):
             return
         if members_differ:
             reason = "the members' states differ"
-        elif self._applied.withheld:
+        elif self._applied.why_unreadable:
             reason = "it has not checked its state yet"
         elif reason := self._processor.why_no_snapshot():
             pass

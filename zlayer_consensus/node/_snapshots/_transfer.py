@@ -501,9 +501,9 @@ class SnapshotReceiver(Part):
             await receiver.abort()
             return
         point = manifest.point
-        self._applier.pause()  # from here on, the log that it reads may be removed
+        self._applier.disable()  # from here on, the log that it reads may be removed
         if not self._core.needs_install(point):
-            self._applier.resume()
+            self._applier.enable()
             if self._applied.index <= point.last.index:
                 self._space.snapshot_ended(self._applied.bytes)
             self._driver.snapshot_installed(point)

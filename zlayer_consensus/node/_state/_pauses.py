@@ -13,7 +13,7 @@ _LONG_SECONDS = 1.0
 """A longer pause is logged."""
 
 
-class Pauses(Part):
+class ApplyPauses(Part):
     """Pauses and resumes applying, for everybody who needs the state to stand still.
 
     :param resume: has the applier go on in a later turn.

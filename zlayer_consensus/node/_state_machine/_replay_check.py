@@ -16,7 +16,7 @@ from .._base._context import NodeContext, Part
 from .._state._applied import AppliedState
 from .._state._digest_comparison import RecordedDigest
 from .._state._digests import Digests
-from .._state._pauses import Pauses
+from .._state._pauses import ApplyPauses
 
 _SEARCH_ENTRIES, _SEARCH_BYTES = 1024, 1 << 20
 """The log is searched backwards in ranges of so many entries, each in reads of at most so many bytes."""
@@ -34,7 +34,7 @@ class ReplayCheck(Part):
         state: AppliedState,
         expected: RecordedDigest | None,
         digests: Digests,
-        pauses: Pauses,
+        pauses: ApplyPauses,
         released: Callable[[], object],
     ) -> None:
         super().__init__(node)
@@ -45,7 +45,7 @@ class ReplayCheck(Part):
         self._released = released
         self._checking: Deferred[None] | None = None
         if expected is not None:
-            state.withheld = f"it replays its log, and has yet to check its state after entry {expected.entry}"
+            state.why_unreadable = f"it replays its log, and has yet to check its state after entry {expected.entry}"
 
     def digest_applied(self) -> None:
         """Check the state if the record describes the ``DIGEST`` entry that was just applied."""
@@ -61,14 +61,14 @@ class ReplayCheck(Part):
         finally:
             resume()
         if digest == expected.digest:
-            self._expected, self._state.withheld = None, ""
+            self._expected, self._state.why_unreadable = None, ""
             self._released()
         else:
             self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
 
     def cancel(self) -> None:
         """Check nothing, because a leader's snapshot has replaced the state."""
-        self._expected, self._state.withheld = None, ""
+        self._expected, self._state.why_unreadable = None, ""
         if self._checking is not None:
             self._checking.cancel()
 

@@ -20,7 +20,7 @@ from .._base._observers import Observers
 from .._execution._processor import CommandProcessor, Outcome
 from .._state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
 from .._state._digests import Digests
-from .._state._pauses import Pauses
+from .._state._pauses import ApplyPauses
 from ._appended import AppendedProposals
 from ._forwarder import Forwarder
 
@@ -50,7 +50,7 @@ class Applier(Part):
         proposals: AppendedProposals,
         digests: Digests,
         observers: Observers,
-        pauses: Pauses,
+        pauses: ApplyPauses,
         forwards: Forwarder,
     ) -> None:
         super().__init__(node)
@@ -68,7 +68,7 @@ class Applier(Part):
         self._may_apply = core.commit_index
         """Entries up to this index are committed, and may be applied."""
         self._pumping = False
-        self._paused = False
+        self._is_disabled = False
         """Whether nothing may be applied: a leader's snapshot is being installed, or the node stops."""
         self._reading = False
         self._machine_is_busy = False
@@ -110,7 +110,7 @@ class Applier(Part):
 
     def pump(self) -> None:
         """Apply committed entries for one slice; the rest follows in later reactor turns."""
-        if self._pumping or self._paused or self._reading or self._state.index >= self._may_apply:
+        if self._pumping or self._is_disabled or self._reading or self._state.index >= self._may_apply:
             return
         if self._later.active() or self._pauses.is_paused:
             return
@@ -127,7 +127,7 @@ class Applier(Part):
 
     def pump_later(self) -> None:
         """Call :meth:`pump` in a reactor turn of its own."""
-        if not self._paused and not self._later.active():
+        if not self._is_disabled and not self._later.active():
             self._later.start(0)
 
     def resumed(self) -> None:
@@ -149,7 +149,7 @@ class Applier(Part):
         if self._visible is not None:
             self._finish_visible()
             in_time = False
-        while in_time and self._state.index < self._may_apply and not self._paused and not self._pauses.is_paused:
+        while in_time and self._state.index < self._may_apply and not self._is_disabled and not self._pauses.is_paused:
             entries = self._next_entries()
             if not entries:
                 self._fetch()
@@ -171,7 +171,7 @@ class Applier(Part):
                 return False  # snapshots and reads get a turn between two batches
             for outcome in outcomes:
                 self._finish(outcome)
-            if self._paused or self._pauses.is_paused:  # a callback has stopped the node, or the state is being encoded
+            if self._is_disabled or self._pauses.is_paused:  # a callback has stopped the node, or paused applying
                 return False
             if seconds() >= end:
                 return False
@@ -185,7 +185,7 @@ class Applier(Part):
             resume()
             if self._pumping:
                 self._finish_visible()
-            elif not self._paused:  # also if others have paused applying since: they may be waiting for these entries
+            elif not self._is_disabled:  # also if others have paused applying since: they may wait for these entries
                 self._run_slice()
 
         _ = applying.addCallback(applied).addErrback(self._broke)
@@ -236,7 +236,7 @@ class Applier(Part):
     def _progress(self) -> None:
         """Announce the applied index to waiting callers and to subscribers."""
         state, applied = self._state, self._state.index
-        while self._waiters and self._waiters[0][0] <= applied and not state.withheld:
+        while self._waiters and self._waiters[0][0] <= applied and not state.why_unreadable:
             index, _, waiter = heappop(self._waiters)
             if not waiter.called:
                 waiter.callback(index)
@@ -270,7 +270,7 @@ class Applier(Part):
 
     def _fetch_failed(self, failure: Failure) -> None:
         self._reading = False
-        if self._paused:
+        if self._is_disabled:
             return
         if failure.check(LogCompacted):
             self._lifecycle.fail(InvariantBroken(f"entry {self._state.index + 1} was purged before it was applied"))
@@ -279,14 +279,14 @@ class Applier(Part):
 
     # Snapshots.
 
-    def pause(self) -> None:
-        """Apply nothing until :meth:`resume`."""
-        self._paused = True
+    def disable(self) -> None:
+        """Apply nothing until :meth:`enable`."""
+        self._is_disabled = True
         self._later.cancel()
 
-    def resume(self) -> None:
+    def enable(self) -> None:
         """Allow entries to be applied again, unless the node stops."""
-        self._paused = not self._lifecycle.running
+        self._is_disabled = not self._lifecycle.running
 
     async def load(self) -> None:
         """Replace the state with the newest snapshot. Nothing may be applied meanwhile.
@@ -305,7 +305,7 @@ class Applier(Part):
         """Resume after :meth:`load`, and announce the new applied index."""
         self._observers.publish(SnapshotRestored(self._state.index))
         self.committed(self._core.commit_index)
-        self.resume()
+        self.enable()
         self._proposals.superseded(self._state.index)
         self._progress()
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..._callers.retries import SILENCE_TIMEOUT, is_temporary, pauses
+from ..._callers.retries import SILENCE_TIMEOUT, is_temporary, retry_delays
 from ..._callers.sessions import WINDOW
 from ..._encoding.typed import Codec
 from ...errors import (
@@ -122,7 +122,7 @@ class OrderedCalls(Part):
         self._registration_error: ConsensusError | None = None
         self._first_registration_timeout = min(SILENCE_TIMEOUT, node.config.effective_proposal_timeout)
         self._registration_timeout = self._first_registration_timeout
-        self._pauses, self._has_paused = pauses(), False
+        self._pauses, self._has_paused = retry_delays(), False
         self._leader: tuple[int | None, int] = core.leader_id, core.term
         self._repeat_timer = Timer(node.clock, self._repeat_all)
         self._silence_timer = Timer(node.clock, self._repeat_unanswered)
@@ -344,7 +344,7 @@ class OrderedCalls(Part):
         elif call.number > self._highest_ended:
             self._highest_ended = call.number
         if self._has_paused and not self._open:
-            self._pauses, self._has_paused = pauses(), False
+            self._pauses, self._has_paused = retry_delays(), False
         if not self._lifecycle.running:
             return
         if self._waiting or self._unapplied:

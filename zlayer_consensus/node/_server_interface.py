@@ -23,7 +23,7 @@ from ..storage import BackupHeader
 from ._base._problems import Check
 from ._execution._proposal import Applied, Proposal, ProposeOptions
 from ._parts import Parts
-from ._reading import Reading
+from ._read_calls import ReadCalls
 from ._runtime import Runtime
 from ._snapshots._backup import BackupReader
 
@@ -48,15 +48,15 @@ class _Node(Protocol):
         """See :attr:`ConsensusNode.cluster_name`."""
 
 
-class Serving:
+class ServerInterface:
     """``node.serving``: what a server needs that offers the node to clients, in a protocol of its own.
 
     The node's HTTP interface and the key-value store use it. An application that only makes calls does not need it.
     """
 
-    def __init__(self, node: _Node, runtime: Runtime, reading: Reading) -> None:
+    def __init__(self, node: _Node, runtime: Runtime, reads: ReadCalls) -> None:
         self._runtime = runtime
-        self._reading = reading
+        self._reads = reads
         self._node = node
 
     def propose_encoded(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Deferred[Applied[bytes]]:
@@ -75,7 +75,7 @@ class Serving:
         async def take(parts: Parts) -> BackupReader:
             if not stale:
                 # Once the read index is applied here, a snapshot includes every acknowledged write.
-                await self._reading.read(None, timeout, False, forward)
+                await self._reads.read(None, timeout, False, forward)
             else:
                 if not parts.core.commit_index:
                     raise parts.book.not_leader()
@@ -100,7 +100,7 @@ class Serving:
         except ConsensusError as error:
             return fail(error)
         behind = applied.index < session  # the id is the index of the registration
-        reading = self._reading.read(None, timeout, not behind, forward)
+        reading = self._reads.read(None, timeout, not behind, forward)
         return reading.addCallback(lambda _: applied.sessions.owner_of(session))
 
     def check_session(
@@ -157,7 +157,7 @@ class Serving:
 
         :meta private:
         """
-        return self._reading.ask(query, timeout, stale=True, forward=None, encoded=True)
+        return self._reads.ask(query, timeout, stale=True, forward=None, encoded=True)
 
     def next_encoded(self, query: Query[Any], key: Hashable, known: bytes) -> Deferred[LiveResult]:
         """Wait until a client's query has a result in this node's own state whose digest is not ``known``.
@@ -166,7 +166,7 @@ class Serving:
 
         :meta private:
         """
-        return self._reading.next_encoded(query, key, known, is_remote=True)
+        return self._reads.next_encoded(query, key, known, is_remote=True)
 
     def check_live_queries(self) -> None:
         """Raise the error that sends a client to another member, unless this one serves live queries now.

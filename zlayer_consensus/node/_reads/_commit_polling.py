@@ -13,34 +13,34 @@ from typing import Final
 from ...errors import DeadlineExceeded, NotLeader, Overloaded
 from ...raft import RaftCore, Role
 from .._base._context import NodeContext, Part
-from ._read_index import Reads
+from ._read_index import ReadQueue
 
-_PAUSES: Final = (0.001, 0.002, 0.004, 0.008, 0.016)
+_DELAYS: Final = (0.001, 0.002, 0.004, 0.008, 0.016)
 """The seconds before each check. The first lets the leader commit, and under load its next entries make it needless."""
 
 
-class CommitChecks(Part):
+class CommitPolling(Part):
     """Asks for a read index while this follower has entries that are not known to be committed."""
 
-    def __init__(self, node: NodeContext, core: RaftCore, reads: Reads) -> None:
+    def __init__(self, node: NodeContext, core: RaftCore, reads: ReadQueue) -> None:
         super().__init__(node)
         self._core = core
         self._reads = reads
-        self._pauses: deque[float] = deque()
+        self._delays: deque[float] = deque()
         self._is_running = False
 
     def start(self) -> None:
         """Note that entries were written."""
         if self._core.role is not Role.LEADER and self._lifecycle.running:
-            self._pauses = deque(_PAUSES)
+            self._delays = deque(_DELAYS)
             if not self._is_running:
                 self._is_running = True
                 _ = self._lifecycle.background(self._run, "asking for the commit index")
 
     async def _run(self) -> None:
         core = self._core
-        while self._pauses and core.commit_index < (index := core.last.index):
-            await self._lifecycle.sleep(self._pauses.popleft())
+        while self._delays and core.commit_index < (index := core.last.index):
+            await self._lifecycle.sleep(self._delays.popleft())
             if core.commit_index < index:
                 with suppress(NotLeader, DeadlineExceeded, Overloaded):
                     await self._reads.submit(None, None, forward=True)

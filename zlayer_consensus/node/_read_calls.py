@@ -19,7 +19,7 @@ from ._parts import Parts
 from ._runtime import Runtime
 
 
-class Reading:
+class ReadCalls:
     """Starts the reads of a node, for its application and for the clients that it serves."""
 
     def __init__(self, runtime: Runtime) -> None:
