@@ -69,7 +69,7 @@ from ._process._failure import exit_now
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
 from ._threads import in_thread
-from ._transport import OwnTransport, PeerTransport, make_transport
+from ._transport import PeerListener, TcpTransport, make_transport
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
@@ -227,17 +227,17 @@ class NodeService(Service, Generic[Request, Response, State]):
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
         budget = TimeBudget(reactor)
-        self._transport: PeerTransport
+        transport: ITransport
         if replacements.transport is None:
-            self._transport = make_transport(config, reactor, limits.peers)
+            transport = make_transport(config, reactor, limits.peers)
         else:
             check_part("transport", ITransport, transport := replacements.transport(reactor))
-            self._transport = OwnTransport(transport, config, reactor)
+        self._peer_listener = PeerListener(transport, config, reactor)
         log_store, snapshots = make_stores(config, application, reactor, replacements)
         self._has_own_log = replacements.log_store is not None
         stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
-            config, application, (log_store, snapshots), self._transport.network, reactor, budget
+            config, application, (log_store, snapshots), transport, reactor, budget
         )
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
         self.error: BaseException | None = None
@@ -263,7 +263,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             syncs={
                 name: each.syncs for name, each in stores.items() if isinstance(each, FileLogStore | FileStateMachine)
             },
-            traffic=self._transport.traffic,
+            traffic=transport.traffic if isinstance(transport, TcpTransport) else None,
             backups=self._backups,
             may_start_empty=config.may_start_empty,
         )
@@ -332,7 +332,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         if self._bound or self._stopping:
             return
         try:
-            self._bound["peer"] = self._transport.listen(self.node.raft_service)
+            self._bound["peer"] = self._peer_listener.listen(self.node.raft_service)
             if self._listener is not None:
                 self._bound["client"] = self._listener.listen()
         except AddressInUse:
@@ -367,7 +367,7 @@ class NodeService(Service, Generic[Request, Response, State]):
 
     async def _start(self) -> None:
         config, node, clients = self._config, self.node, self._host.listener.clients
-        await self._transport.listening()
+        await self._peer_listener.listening()
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
         await in_thread(
@@ -504,7 +504,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         if self._listener is not None:
             await self._listener.disconnect(after=_DRAIN_SECONDS)
         await self._mounted.close(self._reactor)
-        await self._transport.close()
+        await self._peer_listener.close()
 
     def _has_stopped(self, result: Failure | None) -> None:
         if result is not None:

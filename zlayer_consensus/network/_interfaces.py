@@ -186,7 +186,8 @@ class ITransport(INetwork):
     def listen(service: IRaftService, endpoint: str) -> Awaitable[object]:
         """Start passing the peers' calls to a node; done when they can reach it. Called once, before the node starts.
 
-        If this fails, or takes longer than ``rpc_timeout``, the service stops with ``AddressInUse``.
+        If this fails, or takes longer than ``rpc_timeout``, the service stops with ``AddressInUse``. The result may be
+        the bound ``IAddress``.
 
         :param endpoint: ``listen.peer``, a Twisted endpoint description. By default it is the member's address.
         """

@@ -77,7 +77,8 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
         """A dead leader's last datagram may arrive after its TCP connections closed, and prevent a fast failover."""
         self.patch(QuicNetwork, "_tcp_ended", lambda *_: None)  # a dead process closes nothing over UDP
         [follower] = [service for service in await self.connected() if not service.node.metrics().replication]
-        port, site = follower._transport._udp._port, follower._transport._listener.site
+        transport = follower._peer_listener._transport
+        port, site = transport._udp._port, transport._listener.site
         still_open: DeferredQueue[int] = DeferredQueue()
 
         def disconnected(caller: Envelope) -> None:
@@ -106,6 +107,7 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
             error = await service.when_stopped()
         self.assertIsInstance(error, AddressInUse)
         self.assertIn("the UDP port, for QUIC", str(error))
+        socket.create_server(("127.0.0.1", self.ports[0])).close()  # the TCP port is free again
 
 
 @pytest.mark.slow
