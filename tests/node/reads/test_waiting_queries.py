@@ -250,6 +250,24 @@ class TestLiveQueries:
             assert self.counts(cluster)[1] in range(8, 14)
             assert follower.results[-1] == last
 
+    def test_first_results_of_slow_queries_take_a_tenth_of_the_time_until_the_writes_end(self, rooms: Any) -> None:
+        with Cluster(rooms, size=1) as cluster, pytest.MonkeyPatch.context() as patch:
+            clock, times = cluster.clock, list[float]()
+
+            def take_time() -> None:
+                times.append(clock.seconds())
+                clock.rightNow += 0.02
+
+            patch.setitem(globals(), "DURING_EVALUATION", [take_time])
+            start = clock.seconds()
+            followers = [Follower(cluster.node().watch(rooms.text(room))) for room in range(150)]
+            while clock.seconds() < start + 3:
+                cluster.propose(rooms.say(1, str(clock.seconds())))
+                cluster.advance(0.05)
+            assert sum(each > start + 1 for each in times) in range(8, 14)
+            cluster.advance(5)
+            assert all(each.results for each in followers)
+
     def test_follower_does_not_wait_for_the_leader_to_announce_a_commit(self, rooms: Any) -> None:
         with Cluster(rooms) as cluster:
             follower = Follower(cluster.node(cluster.wait_for_leader() % 3 + 1).watch(rooms.text(1)))

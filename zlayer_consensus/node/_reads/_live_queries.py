@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final, TypeAlias
 
-from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succeed
 from twisted.python.failure import Failure
 
 from ..._access.admission import RefusalLog
@@ -24,11 +25,13 @@ from ._read_index import ReadQueue
 
 _SLICE_SECONDS: Final = 0.002
 _REST_FACTOR: Final = 9
-"""After a slice of throttled evaluations, there are none for so many times as long."""
+"""After a slice of throttled evaluations, there are none for so many times as long, unless nobody writes."""
 _LONGEST_REST: Final = 1.0
 """Seconds. The duration of a query includes its wait for a thread, so an unlimited pause could last minutes."""
 _SLOW_SECONDS: Final = 0.01
 """A query that runs for longer is throttled."""
+_SLOW_SHARE, _RECENT_EVALUATIONS = 0.3, 8
+"""If such a share of about so many evaluations of a method were slow, its other queries are expected to be slow."""
 _AGAIN_SECONDS: Final = 0.25
 _IDLE_SECONDS: Final = 5.0
 """A query without callers is kept for up to twice as long, because they usually return for the next result."""
@@ -104,8 +107,14 @@ class LiveQueries(Part):
         self._readers: dict[int, dict[_Query, None]] = {}
         """By part of the state, the queries that have read it."""
         self._indexed = 0
-        self._queues = self._new, self._useful, self._throttled = _Queue(32), _Queue(32), _Queue(1)
+        self._new, self._useful, self._throttled = _Queue(32), _Queue(32), _Queue(1)
         """For a first result; for queries whose last evaluation had a new result; for the others, and slow ones."""
+        self._likely_slow = _Queue(1)
+        """Takes the queries of slow methods from the first two, and is throttled together with the third."""
+        self._queues = self._new, self._useful, self._throttled, self._likely_slow
+        self._throttle = DeferredLock()
+        self._slow_shares = defaultdict[str, float](float)
+        self._written_at = -inf
         self._meanwhile: dict[_Query, set[int]] = {}
         """For each query that is being evaluated, what was written since that began."""
         self._written: set[int] = set()
@@ -198,6 +207,7 @@ class LiveQueries(Part):
         if self._written or self._changed_at != self._state.changed_at:
             written, self._changed_at = {ANY_WRITE, *self._written}, self._state.changed_at
             self._written.clear()
+            self._written_at = self._clock.seconds()
             for each in self._meanwhile.values():
                 each.update(written)
             if EVERYTHING in written:
@@ -239,21 +249,40 @@ class LiveQueries(Part):
                     _ = self._lifecycle.background(partial(self._run, queue), "evaluating live queries")
 
     async def _run(self, queue: _Queue) -> None:
-        seconds, worked = self._clock.seconds, 0.0
         await self._lifecycle.sleep(0)  # the applier may be running
         while queue.due and self._state.readable:
-            if self._budget.over:
-                await self._budget.wait()
-                continue
-            query, started = next(iter(queue.due)), seconds()
-            await self._serve(query)
-            worked += seconds() - started
-            if queue is self._throttled and (worked > _SLICE_SECONDS or not queue.due):
-                await self._lifecycle.sleep(min(_REST_FACTOR * worked, _LONGEST_REST))
-                worked = 0.0
-            elif query in queue.due:  # it would never let a timer run if the clock stood still
-                await self._lifecycle.sleep(0)
+            if queue in (self._throttled, self._likely_slow):
+                async with self._throttle:
+                    await self._run_slice(queue)
+            else:
+                await self._serve_next(queue)
         queue.free_slots += 1
+
+    async def _run_slice(self, queue: _Queue) -> None:
+        """Evaluate throttled queries for a moment, and then leave time to the writes."""
+        started, worked = self._clock.seconds(), 0.0
+        while queue.due and self._state.readable and worked <= _SLICE_SECONDS:
+            worked += await self._serve_next(queue)
+        has_writes = self._written_at > started - _LONGEST_REST
+        await self._lifecycle.sleep(min(_REST_FACTOR * worked, _LONGEST_REST) if has_writes else 0)
+
+    async def _serve_next(self, queue: _Queue) -> float:
+        """Evaluate the first query, or move it to where its method belongs; return the seconds of the evaluation."""
+        if self._budget.over:
+            await self._budget.wait()
+            return 0.0
+        query, started = next(iter(queue.due)), self._clock.seconds()
+        is_slow = self._slow_shares[query.method] > _SLOW_SHARE
+        if queue is not self._throttled and is_slow != (queue is self._likely_slow):
+            del queue.due[query]
+            self._enqueue(query, self._likely_slow if is_slow else self._new)
+            self._start()
+            return 0.0
+        await self._serve(query)
+        seconds: float = self._clock.seconds() - started
+        if query in queue.due:  # it would never let a timer run if the clock stood still
+            await self._lifecycle.sleep(0)
+        return seconds
 
     async def _serve(self, query: _Query) -> None:
         """Evaluate a query, and pass the outcome on. It is due again if a caller is left who needs another one."""
@@ -297,7 +326,8 @@ class LiveQueries(Part):
         except Exception:  # the callers' own query, and so their own exception
             return waiters, Failure()
         finally:
-            query.running = None
+            query.running, share = None, self._slow_shares[query.method]
+            self._slow_shares[query.method] += ((reads.seconds > _SLOW_SECONDS) - share) / _RECENT_EVALUATIONS
         self.check()
         self._note(query, result, reads.seconds)
         parts = (ANY_WRITE,) if ANY_WRITE in reads.parts or not self._knows_parts else tuple(reads.parts)
