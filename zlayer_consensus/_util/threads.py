@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 import os
 import sys
 import traceback
 from collections.abc import Iterable
+from contextlib import suppress
 from itertools import dropwhile
-from threading import Thread
+from threading import RLock, Thread
 from types import FrameType
-from typing import Final
+from typing import Any, Final
 
+_OWNED_LOCK: Final[Any] = type(RLock())
+"""The usual lock of a handler. Only the thread that holds it can release it."""
 _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _FRAMEWORKS: Final = frozenset((*sys.stdlib_module_names, "twisted", "klein", __name__.partition(".")[0])) - {
     "__main__"
@@ -32,6 +36,20 @@ def interrupt(thread: Thread) -> None:
     """
     if thread.is_alive() and thread.ident is not None:
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(Interrupted))
+
+
+def release_log_handlers() -> None:
+    """Release the locks of ``logging`` handlers that this thread holds. Call this after it was interrupted.
+
+    A thread often waits for such a lock. It then gets the exception between ``acquire`` and the ``try`` that follows.
+    """
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    handlers = [handler for each in loggers if isinstance(each, logging.Logger) for handler in each.handlers]
+    for handler in filter(None, [logging.lastResort, *handlers]):
+        if isinstance(handler.lock, _OWNED_LOCK):
+            with suppress(RuntimeError):  # this thread does not hold it, or no longer
+                while True:
+                    handler.lock.release()
 
 
 def stack_of(thread: Thread) -> list[traceback.FrameSummary]:

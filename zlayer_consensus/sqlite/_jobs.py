@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from .._util.threads import interrupt
+from .._util.threads import interrupt, release_log_handlers
 from ..errors import NodeStopped, Overloaded, RequestRefused
 from ..storage import IExecutor
 from ._connections import Reader, ThreadReader
@@ -78,7 +78,9 @@ class _Query(_Job):
             return reader.lend(self._read)
         finally:
             with self._leaving:
-                self._thread = None
+                was_interrupted, self._thread = self._thread is None, None
+            if was_interrupted:
+                release_log_handlers()
 
     def interrupt(self, error: Exception | None = None) -> None:
         super().interrupt()

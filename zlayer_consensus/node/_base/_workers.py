@@ -11,7 +11,7 @@ from typing import Protocol
 from twisted.internet.defer import Deferred, execute
 from twisted.internet.interfaces import IReactorFromThreads, IReactorTime
 
-from ..._util.threads import interrupt, stack_of
+from ..._util.threads import interrupt, release_log_handlers, stack_of
 from ...storage import ThreadExecutor
 
 
@@ -41,6 +41,7 @@ class _ThreadWorker:
         self._executor = ThreadExecutor(reactor, name)
         self._thread: Thread | None = None
         """The thread, while it runs a job."""
+        self._was_interrupted = False
         self._leaving = Lock()
         """Keeps an interruption from arriving after the job, where it would end the thread without a result."""
 
@@ -54,6 +55,8 @@ class _ThreadWorker:
         finally:
             with self._leaving:
                 self._thread = None
+            if self._was_interrupted:
+                release_log_handlers()
 
     def stack(self) -> list[FrameSummary]:
         thread = self._thread
@@ -63,6 +66,7 @@ class _ThreadWorker:
         if self._leaving.acquire(blocking=False):  # otherwise the job is over
             try:
                 if (thread := self._thread) is not None:
+                    self._was_interrupted = True
                     interrupt(thread)
             finally:
                 self._leaving.release()
