@@ -182,6 +182,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param failed_method: the method that has made it fail, if any.
     :param failure_text: the text of its last exception. Over HTTP, it is empty for a client that may not read.
     :param failure_shares: the share of recent calls that have failed with this release, for methods above 1 %.
+    :param recent_calls: the number of those calls, also for methods that have failed as often at other members.
     :param lacks: the non-additive migrations of the leading release that this one does not have.
     :param is_stale: whether it has never led, and lacks any migration of the leading release.
     :param adds: if so, its methods and fields that the leading release does not have.
@@ -206,6 +207,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     failed_method: str = ""
     failure_text: str = ""
     failure_shares: dict[str, float] = {}
+    recent_calls: dict[str, int] = {}
     lacks: tuple[str, ...] = ()
     is_stale: bool = False
     adds: tuple[str, ...] = ()

@@ -120,9 +120,9 @@ class DeployTests(ProcessesTestCase):
 
         await self.install(1, banks.BugInNewMethod, _LONG)
         await self.cluster.wait_ready([1], timeout=WAIT_TIMEOUT)
-        for _ in range(3):
+        for _ in range(5):
             await self.assertFailure(self.client.propose(banks.BugInNewMethod.audit()), ConsensusError)
-        self.assertIn("audit has failed in 3 of 3 calls", await self.gate(ExitCode.APPLICATION_FAILED))
+        self.assertIn("audit has failed in 5 of 5 calls", await self.gate(ExitCode.APPLICATION_FAILED))
         await self.assert_works(0)
 
         await self.install(1, banks.Fatal, _LONG)

@@ -59,3 +59,5 @@ from ._state_machine._processor import StateMachineProcessor as StateMachineProc
 from ._classes._entry import decode_calls as decode_calls
 from ._classes._entry import MIGRATION_KINDS as MIGRATION_KINDS
 from ._classes._entry import migrations_in as migrations_in
+from ._classes._interfaces import Sample as Sample
+from ._classes._interfaces import Verdicts as Verdicts

@@ -204,14 +204,15 @@ class ServerInterface:
         """
         return self._runtime.running().core.advance_time(self._runtime.clock.seconds())
 
-    def redirection(self, method: str) -> NotLeader | None:
+    def redirection(self, method: str, call: bytes = b"", is_query: bool = False) -> NotLeader | None:
         """Return the error that sends a client to the leader, unless this node leads and runs the commands of a class.
 
         :param method: that of a call which this node cannot decode.
+        :param call, is_query: the call in CBOR, if it was sent so, and as what.
         :meta private:
         """
         parts = self._runtime.running()
-        parts.processor.release.refused_as_unknown(method)
+        parts.processor.release.refused_as_unknown(method, call, is_query)
         return None if parts.processor.release.is_final() else parts.book.not_leader()
 
     def add_check(self, check: Check) -> None:

@@ -95,6 +95,7 @@ class _Due(NamedTuple):
     key: bytes
     stored: StoredCall
     schedule: Schedule | None
+    is_retry: bool
 
     @property
     def call(self) -> bytes:
@@ -158,9 +159,11 @@ class Draft:
         key, stored = first[1], StoredCall.decode(self._records.items[first[1]])
         if stored.set_ms >= context.elapsed_ms:  # one that sets itself again with no delay must not fill the batch
             return None
-        return _Due(
-            key, stored, self._definition.schedules.get(method_in(stored.call)) if key[:1] == SCHEDULE else None
-        )
+        schedule = self._definition.schedules.get(method_in(stored.call)) if key[:1] == SCHEDULE else None
+        is_retry = stored.failures > 0
+        if is_retry and schedule is not None:
+            is_retry = schedule.last_run(stored.last_run_ms, context.time_ms) == stored.last_run_ms
+        return _Due(key, stored, schedule, is_retry)
 
     def evaluate_stored(self, stored: IStoredCall, context: ApplyContext, max_bytes: int) -> Evaluation:
         """See :meth:`IDraft.evaluate_stored`."""

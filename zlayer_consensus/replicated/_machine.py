@@ -11,17 +11,15 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from .._encoding import cbor
 from .._encoding.method_calls import method_in
 from .._read_sets import EVERYTHING
-from ..node import IDraft, ITask, Trial
+from ..node import IDraft, ITask, Verdicts
 from ..status import ReleaseStatus, TaskStatus
 from ..storage import ApplyContext, IExecutor, InlineExecutor
 from ._definition import Definition
 from ._draft import Draft, Workspace
 from ._methods import DEFAULT_CONCURRENCY, Task
 from ._records import (
-    CHANGED,
     LEADING,
     MIGRATION,
     RELEASE,
@@ -33,7 +31,7 @@ from ._records import (
     split_changes,
     task_id,
 )
-from ._releases import Release, judge, trials_in
+from ._releases import Release, judge, verdicts_in, was_accepted
 from ._running import Running
 from ._schedules import NEVER_MS
 from ._tasks import DueTask
@@ -172,18 +170,17 @@ class ClassMachine(ABC):
         unfit = status.unfit or self._misfit(self.definition.pending_migrations(known))
         return replace(status, unfit=unfit, unused_fields=self._unused_fields())
 
-    def trials(self) -> Mapping[str, Trial]:
-        """See :meth:`IEvaluatingMachine.trials`."""
-        return trials_in(self.records.releases)
+    def verdicts(self) -> Verdicts:
+        """See :meth:`IEvaluatingMachine.verdicts`."""
+        return verdicts_in(self.records.releases)
 
-    def judge(self, release_id: str, trial: Trial | None) -> bytes:
+    def judge(self, verdicts: Verdicts) -> bytes:
         """See :meth:`IEvaluatingMachine.judge`."""
-        return judge(self.records.releases, release_id, trial)
+        return judge(verdicts)
 
-    def has_changed(self, method: str) -> bool:
-        """See :meth:`IEvaluatingMachine.has_changed`."""
-        known = self.records.releases
-        return CHANGED in known and method in cbor.loads(known[CHANGED])
+    def was_accepted(self, method: str, call: bytes, is_query: bool) -> bool:
+        """See :meth:`IEvaluatingMachine.was_accepted`."""
+        return was_accepted(self.records.releases, method, call, is_query)
 
     def next_due(self, context: ApplyContext) -> int | None:
         """See :meth:`IEvaluatingMachine.next_due`."""

@@ -45,12 +45,15 @@ FIELD: Final = b"D"
 written after :data:`LEADING`, and all others before it."""
 MIGRATIONS: Final = b"N"
 """The value has the names of the migrations of the release that leads, each with whether it is additive."""
-CHANGED: Final = b"X"
-"""The value has the names of the methods that the release that leads has removed or declares differently."""
+FORMER_CALLS: Final = b"B"
+"""The value has, for each method that the release that leads has removed or declares differently, whether it was a
+command, and the former shape of its call. Version 0.4.0 keeps only the names, under ``X``."""
 OVERWRITTEN: Final = b"W"
 """Followed by the name of a non-additive migration that has run. It is empty until a release without that writes."""
 TRIALS: Final = b"V"
 """The value lists the releases that are on probation or have failed: each id, followed by its ``Trial``."""
+VERDICTS: Final = b"J"
+"""The value has the other attributes of ``Verdicts``, by their names."""
 
 RecordChange: TypeAlias = tuple[bytes, bytes | None]
 """A key, and its new value; None to remove the record."""

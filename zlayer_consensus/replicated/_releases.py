@@ -9,25 +9,30 @@ from itertools import count
 from typing import Any, Final
 
 from .._encoding import cbor
-from ..node import Trial
+from .._encoding.typed import has_shape
+from ..node import Sample, Trial, Verdicts
 from ..status import ReleaseStatus
 from ._definition import Definition
 from ._records import (
     CALLS,
-    CHANGED,
     FIELD,
+    FORMER_CALLS,
+    KEYS,
     LEADING,
     MIGRATION,
     MIGRATIONS,
     OVERWRITTEN,
     RELEASE,
     TRIALS,
+    VERDICTS,
     Records,
     join_changes,
 )
 
 _KEPT: Final = 50
-"""The state remembers so many releases that have led, and so many that have not passed."""
+"""The state remembers so many releases that have led."""
+_MAX_CHECKED_BYTES: Final = 16 << 10
+"""The arguments of a larger call are not compared with their former types, since that happens in the event loop."""
 _AFTER_ROLLBACK: Final = "_after_rollback"
 _MAX_STEM: Final = 60
 """A longer name of a migration would leave no room for that suffix."""
@@ -44,7 +49,7 @@ class Release:
     def status(self, records: Records, cluster_id: bytes) -> ReleaseStatus:
         """Compare the release with a state. Whether it fits the application's data is not considered."""
         definition, known, leading = self._definition, records.releases, records.leading
-        pending, trial = definition.pending_migrations(known), trials_in(known).get(self.id)
+        pending, trial = definition.pending_migrations(known), verdicts_in(known).trials.get(self.id)
         lacked = self._lacked(known)
         is_stale = bool(lacked) and self._key not in known
         is_restored = LEADING in known and leading.cluster_id != cluster_id
@@ -67,7 +72,7 @@ class Release:
 
     def _lacked(self, known: Mapping[bytes, bytes]) -> dict[str, bool]:
         """Return the migrations of the leading release that this one lacks, and whether each is additive."""
-        leading = cbor.loads(known[MIGRATIONS]) if MIGRATIONS in known else {}
+        leading = _map_in(known, MIGRATIONS)
         return {name: each for name, each in leading.items() if name not in self._definition.migrations}
 
     def _additions(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
@@ -103,14 +108,19 @@ class Release:
         number = numbers.get(self._key, highest + 1)
         # Ids without a hyphen are those of 0.3.0, which numbers a release by counting the records.
         forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT and b"-" in key]
-        former, shapes = cbor.loads(known[CALLS]) if CALLS in known else {}, definition.types.call_shapes
         return number, {
             **dict.fromkeys(forgotten),
             self._key: number.to_bytes(4),
             MIGRATIONS: cbor.dumps({name: name not in definition.non_additive for name in definition.migrations}),
-            CHANGED: cbor.dumps([name for name in former if cbor.dumps(former[name]) != cbor.dumps(shapes.get(name))]),
+            FORMER_CALLS: cbor.dumps(self._changed_calls(known)),
             **{OVERWRITTEN + name.encode(): b"" for name in definition.non_additive},
         }
+
+    def _changed_calls(self, known: Mapping[bytes, bytes]) -> dict[str, list[Any]]:
+        types, commands = self._definition.types, _map_in(known, KEYS)
+        own = {name: [name in types.key_shapes, shape] for name, (shape, _) in types.call_shapes.items()}
+        former = {name: [name in commands, shape] for name, (shape, _) in _map_in(known, CALLS).items()}
+        return {name: each for name, each in former.items() if each != own.get(name)}
 
     def on_write(self, known: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Return the records that change with the next change of the data by this release."""
@@ -118,19 +128,34 @@ class Release:
         return {key: b"\x01" for key in intact if key[1:].decode() not in self._definition.migrations}
 
 
-def trials_in(known: Mapping[bytes, bytes]) -> Mapping[str, Trial]:
-    """See :meth:`IEvaluatingMachine.trials`."""
-    return _decode_trials(known[TRIALS]) if TRIALS in known else {}
+def _map_in(known: Mapping[bytes, bytes], key: bytes) -> dict[str, Any]:
+    return cbor.loads(known[key]) if key in known else {}
+
+
+def was_accepted(known: Mapping[bytes, bytes], method: str, call: bytes, is_query: bool) -> bool:
+    """See :meth:`IEvaluatingMachine.was_accepted`."""
+    if (former := _map_in(known, FORMER_CALLS).get(method)) is None:
+        return False
+    was_command, shape = former
+    return not call or (was_command != is_query and (len(call) > _MAX_CHECKED_BYTES or has_shape(call, shape)))
+
+
+def verdicts_in(known: Mapping[bytes, bytes]) -> Verdicts:
+    """See :meth:`IEvaluatingMachine.verdicts`."""
+    return _decode_verdicts(known.get(TRIALS), known.get(VERDICTS))
 
 
 @lru_cache(maxsize=8)
-def _decode_trials(value: bytes) -> Mapping[str, Trial]:
-    return {release_id: Trial(*rest) for release_id, *rest in cbor.loads(value)}
+def _decode_verdicts(trials: bytes | None, others: bytes | None) -> Verdicts:
+    rows, rest = cbor.loads(trials) if trials else [], cbor.loads(others) if others else {}
+    return Verdicts(
+        trials={release_id: Trial(*trial) for release_id, *trial in rows},
+        shares={method: Sample(*each) for method, each in rest.get("shares", {}).items()},
+    )
 
 
-def judge(known: Mapping[bytes, bytes], release_id: str, trial: Trial | None) -> bytes:
+def judge(verdicts: Verdicts) -> bytes:
     """See :meth:`IEvaluatingMachine.judge`."""
-    rows = [[each, *other] for each, other in trials_in(known).items() if each != release_id]
-    if trial is not None:
-        rows.append([release_id, *trial])
-    return join_changes({TRIALS: cbor.dumps(rows[-_KEPT:])}, b"")
+    rows = [[release_id, *trial] for release_id, trial in verdicts.trials.items()]
+    rest = {"shares": {method: list(each) for method, each in verdicts.shares.items()}}
+    return join_changes({TRIALS: cbor.dumps(rows), VERDICTS: cbor.dumps(rest)}, b"")

@@ -171,8 +171,9 @@ class DatabaseMachine(ClassMachine):
     def answer(self, query: Any, reads: ReadSet | None = None) -> ThreadedQuery:
         """See :meth:`IEvaluatingMachine.answer`. Cancelling the query's Deferred interrupts it."""
 
-        def start(convert: Callable[[object], object]) -> Deferred[object]:
+        def start(convert: Callable[[object], object], on_start: Callable[[], object] = bool) -> Deferred[object]:
             def read(db: Database) -> object:
+                on_start()
                 return self._query(query, self.definition.cls(), db, convert)
 
             return self._jobs.query(read) if reads is None else self._tracker.query(self._jobs, read, reads)

@@ -9,6 +9,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from tests.kits.simulated_nodes.deploys import release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.daemon._api._monitoring._status import without_texts
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, OutOfSpace
@@ -16,7 +17,6 @@ from zlayer_consensus.node._classes import _probation
 from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.replicated._records import RELEASE
 from zlayer_consensus.sqlite import ReplicatedDatabase
-from zlayer_consensus.status import ReleaseStatus
 from zlayer_consensus.testing import Cluster
 
 
@@ -109,12 +109,6 @@ class TwoTables(OneTable, name="tables"):
     migrations = {"b": "CREATE TABLE b (x)"}
 
 
-def release_of(node: zc.ConsensusNode) -> ReleaseStatus:
-    release = node.metrics().release
-    assert release is not None
-    return release
-
-
 class BankTestCase(ClassTestCase):
     def setUp(self) -> None:
         self.old = self.start(Bank, 1, 2, 3)
@@ -139,7 +133,7 @@ class BankTestCase(ClassTestCase):
 
     def deploy_a_bug(self, kind: Any = Buggy) -> zc.ConsensusNode:
         new = self.deploy(self.one, kind)
-        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 3)
+        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 5)
         return new
 
 
@@ -158,15 +152,15 @@ class ProbationTests(BankTestCase):
         self.assertEqual(self.failures(*[Bank.deposit(0)] * 5), 5)
         self.assertEqual(release_of(first).failure, "")
 
-    def test_bug_in_a_body_fails_three_commands_and_no_restart_clears_that(self) -> None:
+    def test_bug_in_a_body_fails_five_commands_and_no_restart_clears_that(self) -> None:
         self.deploy_a_bug()
         new = self.restart(self.one, kill=True)
         self.cluster.run(3)
         self.assertEqual((new.is_leader, new.metrics().not_ready), (False, "its release has failed"))
-        self.assertRegex(problems_of(new, "release_failed")["deposit"], "in 3 of 3 calls, last with KeyError$")
+        self.assertRegex(problems_of(new, "release_failed")["deposit"], "in 5 of 5 calls, last with KeyError$")
         self.assertEqual(release_of(new).failure_text, "'secret'")
         self.assertNotIn("secret", repr(without_texts(new.metrics())))
-        self.assertEqual(self.cluster.result(new.read_state(lambda bank: bank.euros)), 12)
+        self.assertEqual(self.cluster.result(new.read_state(lambda bank: bank.euros)), 10)
 
     def test_member_without_barriers_reports_that_its_release_has_failed(self) -> None:
         self.deploy_a_bug()
@@ -176,31 +170,31 @@ class ProbationTests(BankTestCase):
 
     def test_failing_queries_at_the_leader_fail_a_release(self) -> None:
         new = self.deploy(self.one, Buggy)
-        for _ in range(3):
+        for _ in range(5):
             self.cluster.error(new.query(Bank.balance()), zc.CallFailed)
         self.cluster.until(lambda: release_of(new).failed_method == "balance" and not new.is_leader, 2)
 
     def test_failing_timers_fail_a_release(self) -> None:
         new = self.deploy(self.one, Buggy)
-        self.propose(Bank.deposit_soon(1))
-        self.cluster.until(lambda: self.query(Bank.balance(), self.old) == 6)
+        self.failures(*map(Bank.deposit_soon, range(1, 6)))
+        self.cluster.until(lambda: self.query(Bank.balance(), self.old) == 20)
         self.assertEqual(release_of(new).failed_method, "deposit")
 
     def test_calls_of_a_removed_method_fail_a_release(self) -> None:
         self.assertIn("last with UnknownCall", release_of(self.deploy_a_bug(Closed)).failure)
 
     def test_refusals_and_failures_that_are_as_frequent_as_before_do_not_fail_a_release(self) -> None:
-        calls = [Bank.deposit(euros) for euros in (0, 1, -1, -1, -1)] * 6
+        calls = [Bank.deposit(euros) for euros in (0, 1, -1, -1, -1)] * 15
         self.failures(*calls)
         self.cluster.run(0.5)
         new = self.deploy(self.one, Good)
-        self.assertEqual(self.failures(*calls), 24)
+        self.assertEqual(self.failures(*calls), 60)
         self.assertEqual((new.is_leader, release_of(new).failure), (True, ""))
 
     def test_failures_of_a_failed_release_do_not_excuse_the_next_one(self) -> None:
         self.deploy_a_bug()
         self.deploy(self.other, StillBuggy)
-        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 3)
+        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 5)
 
     def test_failed_release_is_accepted_by_a_member_without_probation(self) -> None:
         self.deploy_a_bug()
@@ -371,7 +365,7 @@ class ElectionTests(ClassTestCase):
         self.start(Bank, 1, 2, 3)
         new = self.restart(1, Buggy, probation=30)
         self.cluster.result(new.wait.ready())
-        for _ in range(3):
+        for _ in range(5):
             self.cluster.error(new.propose(Bank.deposit(1)), zc.CallFailed)
         self.propose(Bank.deposit(1), new)
         self.propose(Bank.deposit(1), self.elect(Buggy, Bank))
@@ -418,7 +412,7 @@ def test_state_forgets_the_oldest_releases() -> None:
 def test_cluster_for_tests_has_a_probation_only_if_it_is_given_one(probation: float) -> None:
     with Cluster[Any, Any, Any](Bank, **({"probation": probation} if probation else {})) as cluster:  # type: ignore[arg-type]
         cluster.restart(1, Buggy)
-        for _ in range(3):
+        for _ in range(5):
             with pytest.raises(zc.CallFailed):
                 cluster.propose(Bank.deposit(1))
         cluster.advance(1)

@@ -60,6 +60,7 @@ __all__ = [
     "equality_key",
     "field_names",
     "form_of",
+    "has_shape",
     "is_class_type",
     "key_from_json",
     "members_of",
@@ -278,6 +279,14 @@ def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:
     except Problem as problem:
         return path_of_problem(problem, what)
     return ""
+
+
+def has_shape(data: bytes, shape: Shape) -> bool:
+    """Return whether data, which may be malformed, is the encoding of a value whose type has this shape."""
+    try:
+        return not _find_incompatibility(data, shape, "value")
+    except Exception:  # the forms are made for data that one of them has encoded
+        return False
 
 
 def codec_for(

@@ -47,6 +47,7 @@ class CallOutcome:
     :param method: empty if it has not run.
     :param error: what it has raised.
     :param progress: what it has spent its time on, if it was slow.
+    :param is_retry: see :attr:`IStoredCall.is_retry`.
     """
 
     new: NewEntry
@@ -56,6 +57,7 @@ class CallOutcome:
     error: BaseException | None = None
     seconds: float = 0.0
     progress: str = ""
+    is_retry: bool = False
 
 
 class BatchEntries(NamedTuple):
@@ -154,7 +156,9 @@ class Batch(Job):
         if self.method in self.hanging:
             return None
         evaluation = self.draft.evaluate_stored(stored, context, self._room_for(stored.call))
-        return self.outcome_of(NewEntry(stored.call), self.method, evaluation)
+        done = self.outcome_of(NewEntry(stored.call), self.method, evaluation)
+        done.is_retry = stored.is_retry
+        return done
 
     def _room_for(self, call: bytes) -> int:
         return (MAX_FREEING_BYTES if self.full else MAX_ENTRY_BYTES) - _OVERHEAD - len(call)

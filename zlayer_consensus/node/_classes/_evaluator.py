@@ -219,7 +219,7 @@ class Evaluator(Part):
             if not method_in(new.payload).startswith(OWN_PREFIX):
                 self._command_check.check(self._types.decode_request(new.payload), new.session, new.sequence)
         except ConversionError as error:
-            self._releases.probation.unknown(method_in(new.payload))
+            self._releases.probation.unknown(method_in(new.payload), new.payload, is_query=False)
             return UnknownCall(method_in(new.payload), error.problem)
         except Exception as error:  # the constructor of an argument may raise anything
             return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
@@ -290,7 +290,7 @@ class Evaluator(Part):
             new = NewEntry(stored.call)
             changes = stored.after_timeout(describe(error), self.draft.context(), int(_PAUSE_FACTOR * limit * 1000))
         failed = batch.outcome_of(new, method_in(new.payload), Evaluation(error=error, changes=changes))
-        failed.seconds = limit * is_late
+        failed.seconds, failed.is_retry = limit * is_late, stored is not None and stored.is_retry
         return failed
 
     def _may_be_running(self, batch: Batch, position: int) -> bool:
@@ -302,10 +302,12 @@ class Evaluator(Part):
     def _count(self, done: CallOutcome, *, is_timer: bool, stack: list[FrameSummary] | None = None) -> None:
         """Record what only the leader knows. Every member counts the calls when it applies them."""
         if isinstance(done.outcome, UnknownCall):
-            self._releases.probation.unknown(done.outcome.method)
+            self._releases.probation.unknown(done.outcome.method, done.new.payload, is_query=False)
         if not done.method:
             return
         self._counts.ran(done.method, done.seconds)
+        if not done.is_retry:
+            self._releases.probation.count(done.method, done.error)
         if stack is None and done.seconds > SLOW_SECONDS:
             self._counts.report_if_slow(done.method, done.seconds, done.progress)
         if isinstance(done.error, DomainError):

@@ -39,6 +39,24 @@ class Trial(NamedTuple):
     text: str = ""
 
 
+class Sample(NamedTuple):
+    """The share of a method's calls that have failed, and the number of these calls."""
+
+    share: float = 0.0
+    calls: int = 0
+
+
+class Verdicts(NamedTuple):
+    """What leaders have recorded to judge releases.
+
+    :param trials: the releases that are on probation or have failed, by their ids; the latest last.
+    :param shares: by method, how often calls fail with releases that have passed.
+    """
+
+    trials: Mapping[str, Trial]
+    shares: Mapping[str, Sample]
+
+
 class ChangesTooLarge(Exception):
     """The result and the changes of a command exceed the limit that the node has given."""
 
@@ -54,10 +72,11 @@ class InvalidTaskResult(Exception):
 class ThreadedQuery(NamedTuple):
     """What a machine returns for a query that runs in a thread, where a large result can be converted as well.
 
-    :param start: gets the function that converts the result, and returns a Deferred for what that returns.
+    :param start: gets the function that converts the result, and returns a Deferred for what that returns. If it gets
+        a second function, the thread calls that when the query has stopped waiting.
     """
 
-    start: Callable[[Callable[[object], object]], Any]
+    start: Callable[..., Any]
 
 
 class PausingQuery(NamedTuple):
@@ -78,6 +97,7 @@ class IStoredCall(Interface):
     """A call in the state that is due, such as a timer."""
 
     call: bytes = Attribute("The encoded call.")
+    is_retry: bool = Attribute("Whether this timer, or this run of a schedule, has failed before.")
 
     def after_timeout(error: str, context: ApplyContext, pause_ms: int) -> bytes:
         """Return the changes that postpone the call after it has run for too long. The draft is closed by then.
@@ -190,14 +210,17 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def release(cluster_id: bytes) -> ReleaseStatus:
         """Return how the code of this member relates to the applied state. It must be quick."""
 
-    def trials() -> Mapping[str, Trial]:
-        """Return the releases that are on probation or have failed, by their ids. It must be quick."""
+    def verdicts() -> Verdicts:
+        """Return those in the applied state. It must be quick."""
 
-    def judge(release_id: str, trial: Trial | None) -> bytes:
-        """Return the changes that put a release into :meth:`trials`, or with None that let it pass."""
+    def judge(verdicts: Verdicts) -> bytes:
+        """Return the changes that replace :meth:`verdicts`."""
 
-    def has_changed(method: str) -> bool:
-        """Return whether the leading release has removed a method of the former one, or declares it differently."""
+    def was_accepted(method: str, call: bytes, is_query: bool) -> bool:
+        """Return whether the former release would have accepted a call that the leading one cannot decode.
+
+        :param call: empty if only the method is known.
+        """
 
     def next_due(context: ApplyContext) -> int | None:
         """Return the cluster time in ms at which a draft of the applied state has a stored call that is due, or None.

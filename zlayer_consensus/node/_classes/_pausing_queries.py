@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import DeadlineExceeded, DomainError, NodeStopped
+from ...errors import DeadlineExceeded, NodeStopped
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
@@ -31,7 +31,7 @@ class _Asked(Deferred[Any]):
         super().__init__()
         self.method = method
         self.query = query
-        self.convert = call.convert
+        self.call = call
         self.deadline = call.deadline
         self.timeout = call.timeout
 
@@ -48,13 +48,24 @@ class _Answer(NamedTuple):
 
 
 class PausingQueries(Part):
-    """Runs the queries of one turn of the event loop as a batch, which ends after about 10 ms."""
+    """Runs the queries of one turn of the event loop as a batch, which ends after about 10 ms.
 
-    def __init__(self, node: NodeContext, pauses: ApplyPauses, deadlines: Deadlines, counts: MethodCounts) -> None:
+    :param ran: gets each query that has run, its exception and its stack, and returns the error for its caller.
+    """
+
+    def __init__(
+        self,
+        node: NodeContext,
+        pauses: ApplyPauses,
+        deadlines: Deadlines,
+        counts: MethodCounts,
+        ran: Callable[[QueryCall, BaseException | None, list[FrameSummary] | None], BaseException | None],
+    ) -> None:
         super().__init__(node)
         self._pauses = pauses
         self._deadlines = deadlines
         self._counts = counts
+        self._ran = ran
         self._runner = Runner(node, "queries")
         self._timer = Timer(node.clock, self._start)
         self._queue: deque[_Asked] = deque()
@@ -95,7 +106,7 @@ class PausingQueries(Part):
             try:
                 if job.method in hanging:
                     raise still_running_error()
-                value = query.run(asked.convert)
+                value = query.run(asked.call.convert)
             except BaseException as raised:  # also SystemExit: it must not end the thread
                 error = raised
             yield
@@ -122,10 +133,8 @@ class PausingQueries(Part):
             self._deliver(asked, answer, stack if answer is answers[-1] else None)
 
     def _deliver(self, asked: _Asked, answer: _Answer, stack: list[FrameSummary] | None) -> None:
-        error = answer.error
         self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
-        if error is not None and not isinstance(error, DomainError):
-            error = self._counts.raised(asked.method, error, stack)
+        error = self._ran(asked.call, answer.error, stack)
         if not asked.called:
             asked.callback(answer.value if error is None else Failure(error))
 

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import Final
 
+from msgspec.structs import replace
+
 from ..._encoding.method_calls import OWN_PREFIX
+from ..._encoding.raft_types import is_too_large
+from ...errors import DomainError, StorageFull, UnknownCall
 from ...raft import ORDERED_LEVEL, RaftCore
 from ...status import ReleaseStatus
 from .._base._context import NodeContext, Part
-from .._execution._method_counts import MethodCounts
-from ._interfaces import IEvaluatingMachine, Trial
+from .._execution._replies import call_failed, describe
+from .._execution._runner import still_running_error
+from ._failure_shares import LEAST_SHARE, fails_too_often, updated_shares
+from ._interfaces import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 
 _MAX_HANDOVERS: Final = 3
-_TOLERATED_FAILURES, _TOLERATED_FACTOR, _LEAST_SHARE = 2, 3, 0.01
-"""A method may fail so many times, and beyond that so many times as often as before. That is at least this share."""
+_KEPT_TRIALS: Final = 50
+_SHARES_SECONDS: Final = 2.0
+"""The least time between two entries that record shares. Commands wait for each."""
 _RECENT_CALLS: Final = 1000
 """Beyond so many calls of a method, older ones count less."""
 
@@ -31,27 +39,25 @@ class Probation(Part):
         node: NodeContext,
         core: RaftCore,
         machine: IEvaluatingMachine,
-        counts: MethodCounts,
         changed: Callable[[], object],
     ) -> None:
         super().__init__(node)
         self._core = core
         self._machine = machine
-        self._counts = counts
         self._changed = changed
-        self._verdict: tuple[int, str, Trial | None] = 0, "", None
-        """The latest decision: its term, the id of the release, and what the state should have for that."""
+        self._decided = 0, Verdicts({}, {})
+        """The term of the latest decision, and what the state should have."""
         self._announced = 0, ""
         """The term and the release of the handover that was counted last, until it starts."""
         self._ends: tuple[int, float] | None = None
         """The term in which this member leads on probation, and when that is over."""
-        self._former_shares: dict[str, float] = {}
+        self._shares: Mapping[str, Sample] = {}
+        """Those of the releases that have passed, as of the last :meth:`review`."""
+        self._shares_recorded_at = -inf
         self._calls, self._failures = Counter[str](), Counter[str]()
-        """Those of this member's release, by method."""
-        self._seen: dict[str, tuple[int, int]] = {}
-        """The calls and failures of all releases, as of the last :meth:`_tally`."""
-        self._seen_since = 0
-        counts.on_failure = self._check
+        """Those that have run at this member, by method."""
+        self.is_counting = False
+        """Whether this member's release leads. Otherwise its queries may fail because of what another one writes."""
 
     @property
     def is_enabled(self) -> bool:
@@ -59,16 +65,26 @@ class Probation(Part):
         return self._core.committed_membership.levels.toolkit >= ORDERED_LEVEL
 
     @property
-    def verdict(self) -> tuple[str, Trial | None] | None:
-        """What this leader has to record before any further command; see :meth:`IEvaluatingMachine.judge`."""
-        term, release_id, trial = self._verdict
-        is_due = self._core.leads and term == self._core.term and self._machine.trials().get(release_id) != trial
-        return (release_id, trial) if is_due else None
+    def verdict(self) -> Verdicts | None:
+        """What this leader has to record before any further command."""
+        term, decided = self._decided
+        return decided if term == self._core.term and self._core.leads and decided != self._machine.verdicts() else None
+
+    def _latest(self) -> Verdicts:
+        return self.verdict or self._machine.verdicts()
+
+    def _record(self, verdicts: Verdicts) -> None:
+        if verdicts != self._latest():
+            self._decided = self._core.term, verdicts
+            self._changed()
 
     def _decide(self, release_id: str, trial: Trial | None) -> None:
-        if self.verdict is None:
-            self._verdict = self._core.term, release_id, trial
-            self._changed()
+        """Replace the trial of a release, or with None let it pass; unless another such decision is not applied yet."""
+        latest = self._latest()
+        if latest.trials == self._machine.verdicts().trials:
+            rows = [row for row in latest.trials.items() if row[0] != release_id]
+            rows += [] if trial is None else [(release_id, trial)]
+            self._record(latest._replace(trials=dict(rows[-_KEPT_TRIALS:])))
 
     def _own(self) -> ReleaseStatus:
         return self._machine.release(self._me.identity.cluster_id)
@@ -77,7 +93,7 @@ class Probation(Part):
 
     def may_hand_over(self, target: ReleaseStatus) -> bool:
         """Return whether the lead may go to a release now. If that is still to be judged, the log has to count this."""
-        own, trial = self._own(), self._machine.trials().get(target.id)
+        own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
         is_judged = bool(target.number if trial is None else trial.failure)
         if is_judged or target.skips_probation or target.id == own.id or not (own.leading and self.is_enabled):
             return True
@@ -102,20 +118,14 @@ class Probation(Part):
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         former = [each for each in voters.values() if each and each.id != own.id and not each.unfit]
-        passed = [each for each in former if not (each.failure or each.is_on_probation)]
-        for method, share in (item for each in passed for item in each.failure_shares.items()):
-            self._former_shares[method] = max(share, self._former_shares.get(method, 0.0))
+        if self._config.probation:
+            self._update_shares([self.with_shares(own), *voters.values()])
         if not self._config.probation or all(each and each.id == own.id for each in voters.values()):
             self._decide(own.id, None)
         elif not own.is_on_probation:
             if former and own.leading and not own.number and not own.failure and self.is_enabled:
                 self._decide(own.id, Trial(1))  # it has won an election, so nobody has recorded a handover
-        elif self.seconds_left() is None:
-            self._tally()
-            self._calls.clear()
-            self._failures.clear()
-            self._ends = term, now + self._config.probation
-        elif own.number != own.leading:  # its migrations do not count
+        elif self.seconds_left() is None or own.number != own.leading:  # its migrations do not count
             self._ends = term, now + self._config.probation
         elif not self.seconds_left():
             self._decide(own.id, None)
@@ -128,45 +138,51 @@ class Probation(Part):
         now: float = self._clock.seconds()
         return max(0.0, self._ends[1] - now)
 
-    def unknown(self, method: str) -> None:
-        """Count a call that this release cannot decode as a failure, if it has removed or changed its method."""
-        if self.seconds_left() is not None and self._machine.has_changed(method):
+    # Failures
+
+    def count(self, method: str, error: BaseException | None) -> None:
+        """Count a call that has run at this member. A release on probation fails if that does so too often."""
+        if not self.is_counting:
+            return
+        if error is None or isinstance(error, DomainError):
+            self._calls[method] += 1
+        elif self._is_at_fault(method, error):
             self._calls[method] += 1
             self._failures[method] += 1
-            self._check(method, "UnknownCall", "")
+            calls, failures, former = self._calls[method], self._failures[method], self._shares.get(method, Sample())
+            if self.seconds_left() is not None and fails_too_often(calls, failures, former.share):
+                last = call_failed(error)
+                failure = f"{method} has failed in {failures} of {calls} calls, last with {last.exception}"
+                self._decide(self._own().id, Trial(0, failure, method, last.text))
+        if not self._calls[method] % _RECENT_CALLS and not self._own().is_on_probation:
+            self._calls[method] //= 2
+            self._failures[method] //= 2
 
-    def _check(self, method: str, exception: str, text: str) -> None:
-        """Let the release fail if it is on probation, and a method that has just failed does so too often."""
-        if self.seconds_left() is None or method.startswith(OWN_PREFIX):
-            return
-        self._tally()
-        failures, share = self._failures[method], self._former_shares.get(method, _LEAST_SHARE)
-        calls = max(self._calls[method], failures)  # a query is counted as a call only after its time limit
-        if failures > _TOLERATED_FAILURES + _TOLERATED_FACTOR * share * calls:
-            failure = f"{method} has failed in {failures} of {calls} calls, last with {exception}"
-            self._decide(self._own().id, Trial(0, failure, method, text))
+    def _is_at_fault(self, method: str, error: BaseException) -> bool:
+        """Return whether the release's own code is the cause."""
+        if method.startswith(OWN_PREFIX):
+            return False
+        if type(error) is TimeoutError and describe(error) == describe(still_running_error()):
+            return self._failures[method] == self._calls[method]  # it has not run, but no call has worked yet
+        return not (isinstance(error, ChangesTooLarge | StorageFull) or is_too_large(error))
 
-    def failure_shares(self) -> dict[str, float]:
-        """Return the share of recent calls that have failed with this release, for methods where that matters."""
-        shares = {name: count / max(count, self._calls[name]) for name, count in self._failures.items() if count}
-        return {name: round(share, 3) for name, share in shares.items() if share > _LEAST_SHARE}
+    def unknown(self, method: str, call: bytes, is_query: bool) -> None:
+        """Count a call that this release cannot decode; see :meth:`IEvaluatingMachine.was_accepted`."""
+        if self.seconds_left() is not None and self._machine.was_accepted(method, call, is_query):
+            self.count(method, UnknownCall(method, "the former release has accepted it"))
 
-    def count(self) -> None:
-        """Bring :meth:`failure_shares` up to date. Call this regularly."""
-        self._tally()
-        if self.seconds_left() is None:
-            for method, calls in self._calls.items():
-                if calls > _RECENT_CALLS:
-                    self._calls[method] //= 2
-                    self._failures[method] //= 2
+    def with_shares(self, own: ReleaseStatus) -> ReleaseStatus:
+        """Add this member's counts to its status, for the methods where they matter."""
+        shares = {name: round(count / self._calls[name], 3) for name, count in self._failures.items() if count}
+        shares = {name: share for name, share in shares.items() if share > LEAST_SHARE}
+        calls = {name: self._calls[name] for name in (*shares, *self._machine.verdicts().shares) if self._calls[name]}
+        return replace(own, failure_shares=shares, recent_calls=calls)
 
-    def _tally(self) -> None:
-        """Add the calls since the last time, if this member's release has led all along."""
-        own, before = self._own(), self._seen
-        self._seen = {name: (each.calls, each.failed) for name, each in self._counts.metrics().items()}
-        if own.number == own.leading and own.leading_since == self._seen_since:
-            for method, (calls, failures) in self._seen.items():
-                old_calls, old_failures = before.get(method, (0, 0))
-                self._calls[method] += calls - old_calls
-                self._failures[method] += failures - old_failures
-        self._seen_since = own.leading_since
+    def _update_shares(self, voters: list[ReleaseStatus | None]) -> None:
+        """Have the state record what the voters have counted, since a deploy restarts them."""
+        latest, now = self._latest(), self._clock.seconds()
+        passed = [each for each in voters if each and each.number and each.id not in latest.trials]
+        self._shares = updated_shares(latest.shares, passed, len(passed) == len(voters))
+        if self._shares != latest.shares and now >= self._shares_recorded_at + _SHARES_SECONDS:
+            self._shares_recorded_at = now
+            self._record(latest._replace(shares=self._shares))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from math import inf
+from traceback import FrameSummary
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -62,7 +62,7 @@ class EvaluatingProcessor(CommandProcessor):
             needs_time=machine.waits_for_cluster_time,
         )
         self.tasks = Tasks(node, core, state, machine, self.release, parts.submit)
-        self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts)
+        self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts, self._ran)
 
     # Commands
 
@@ -102,24 +102,42 @@ class EvaluatingProcessor(CommandProcessor):
         query: Any = call.query
         answer, started = self._machine.answer(query, call.reads), self._clock.seconds()
         if isinstance(answer, PausingQuery):  # it has a time limit of its own
-            return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call, query.name, started, inf)
-        result = call.limit(answer.start(call.convert_large))
-        return result.addBoth(self._answered, call, query.name, started, self._config.method_timeout)
+            return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call, started)
+        starts: list[float] = []
+        result = call.limit(answer.start(call.convert_large, lambda: starts.append(self._clock.seconds())))
+        return result.addBoth(self._thread_ended, call, starts).addBoth(self._answered, call, started)
 
-    def _answered(self, result: Any, call: QueryCall, method: str, started: float, limit: float) -> Any:
-        """Count a query. It counts as failed if its caller has given up after ``limit`` seconds or more."""
-        error, seconds = result.value if isinstance(result, Failure) else None, self._clock.seconds() - started
-        self._counts.called(method, isinstance(error, DomainError))
-        self._counts.ran(method, seconds)
-        if error is None:
-            return result
+    def _thread_ended(self, result: Any, call: QueryCall, starts: list[float]) -> Any:
+        """Count a query as failed also if it has run for ``method_timeout`` when its caller gives up.
+
+        :param starts: has the time at which a thread has started it, if one has.
+        """
+        error, limit = result.value if isinstance(result, Failure) else None, self._config.method_timeout
+        if isinstance(error, DeadlineExceeded | CancelledError):
+            if starts and self._clock.seconds() - starts[0] >= limit:
+                self._ran(call, time_limit_error(limit, "its caller has given up"))
+        elif isinstance(error, DomainError | ConversionError) or not isinstance(error, ConsensusError):
+            return result if (own := self._ran(call, error)) is None else Failure(own)
+        return result
+
+    def _ran(
+        self, call: QueryCall, error: BaseException | None, stack: list[FrameSummary] | None = None
+    ) -> BaseException | None:
+        """Count the outcome of a query whose method has run; return the error for its caller."""
+        query: Any = call.query
+        self.release.probation.count(query.name, error)
+        if error is None or isinstance(error, DomainError):
+            return error
+        return self._counts.raised(query.name, error, stack)
+
+    def _answered(self, result: Any, call: QueryCall, started: float) -> Any:
+        query: Any = call.query
+        error = result.value if isinstance(result, Failure) else None
+        self._counts.called(query.name, isinstance(error, DomainError))
+        self._counts.ran(query.name, self._clock.seconds() - started)
         if isinstance(error, DomainError):
             plain = DomainError(*parts_of(error))
             raise (plain if call.encoded else self._types.own_refusal(plain)) from error
-        if isinstance(error, DeadlineExceeded | CancelledError) and seconds >= limit:
-            self._counts.raised(method, time_limit_error(limit, "its caller has given up"))
-        if isinstance(error, ConversionError) or not isinstance(error, ConsensusError | CancelledError):
-            raise self._counts.raised(method, error)
         return result
 
     def report_writes(self, written: set[int] | None) -> bool:

@@ -56,7 +56,7 @@ class Releases(Part, OwnRelease):
         self._ask = parts.ask_status
         self._has_passed_barrier = parts.has_passed_barrier
         self._changed = changed
-        self.probation = Probation(node, parts.core, machine, parts.counts, changed)
+        self.probation = Probation(node, parts.core, machine, changed)
         self._timer = Timer(node.clock, self._poll)
         self._is_asking = self._is_migrating = False
         self._migrating_since = 0.0
@@ -102,13 +102,12 @@ class Releases(Part, OwnRelease):
             # A later entry may make the release fit, or accept it.
             own = replace(own, unfit=self._failure, failure="", failed_method="", failure_text="")
         return replace(
-            own,
+            self.probation.with_shares(own),
             can_lead=can_lead,
             is_migrating=self._is_migrating,
             migration_seconds=self._clock.seconds() - self._migrating_since if self._is_migrating else 0.0,
             probation_seconds=self.probation.seconds_left(),
             skips_probation=not self._config.probation,
-            failure_shares=self.probation.failure_shares(),
             seeks_leader=has_barriers and not self._has_passed_barrier(self._attempted_at),
         )
 
@@ -168,9 +167,10 @@ class Releases(Part, OwnRelease):
         """Return whether this member leads, and its release runs the commands."""
         return self._core.leads and self.may_run_commands
 
-    def refused_as_unknown(self, method: str) -> None:
+    def refused_as_unknown(self, method: str, call: bytes, is_query: bool) -> None:
         """Count the call against a release on probation."""
-        self.probation.unknown(method)
+        if not method.startswith("_"):  # no release accepts these from a client
+            self.probation.unknown(method, call, is_query)
 
     def _stays(self) -> bool:
         return self._core.leads and self._stays_in == (self._core.term, self._own().failure)
@@ -243,9 +243,10 @@ class Releases(Part, OwnRelease):
         leads = core.leads and core.term == self._state.term
         if leads and self.is_leading:
             self._attempted_at, self._has_led = -inf, True
+            self.probation.is_counting = True
         elif core.role in (Role.CANDIDATE, Role.LEADER):
             self._attempted_at = self._clock.seconds()
-        if leads and self._seen != (seen := (core.term, self._own().leading_since, self._machine.trials())):
+        if leads and self._seen != (seen := (core.term, self._own().leading_since, self._machine.verdicts().trials)):
             self._seen = seen
             self._timer.start(0)
 
@@ -263,12 +264,12 @@ class Releases(Part, OwnRelease):
     def _poll(self) -> None:
         self._timer.start(_POLL_SECONDS)
         self._hold_time()
-        self.probation.count()
+        self.probation.is_counting = self.is_leading
         self._review()
         core, own, leads = self._core, self._own(), self._is_to_choose()
         if self._is_asking or not (leads or own.pending):
             return
-        about = core.term, leads, core.membership, own, self._machine.trials()
+        about = core.term, leads, core.membership, own, self._machine.verdicts().trials
         if about != self._asked_about or self._clock.seconds() >= self._ask_again_at:
             self._is_asking, self._asked_about = True, about
             _ = self._lifecycle.background(self._compare, "comparing releases")
@@ -339,7 +340,7 @@ class Releases(Part, OwnRelease):
 
     def _judged(self, other: ReleaseStatus) -> ReleaseStatus:
         """Return the release of another member as this node's state has it. The other may not have applied as much."""
-        own, trial = self._own(), self._machine.trials().get(other.id)
+        own, trial = self._own(), self._machine.verdicts().trials.get(other.id)
         failure = trial.failure if trial and not other.skips_probation else ""
         if other.id == own.id:
             return replace(own, failure=failure, damage=other.damage)

@@ -53,7 +53,7 @@ class Takeover(Part):
         if self._parts is not None:
             self._append_part()
         elif (verdict := self._releases.probation.verdict) is not None:
-            self._append_verdict(self._machine.judge(*verdict))
+            self._append_verdict(self._machine.judge(verdict))
         else:
             self._start_migration()
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from traceback import FrameSummary, StackSummary, TracebackException, extract_tb, format_list
 from typing import Final
 
@@ -72,8 +72,6 @@ class MethodCounts:
         self._methods = defaultdict[str, MethodStatus](MethodStatus)
         self._failed_at: dict[str, float] = {}
         self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
-        self.on_failure: Callable[[str, str, str], object] = lambda *_: None
-        """Called with a method whose failure has been counted, and with the type and the text of its exception."""
         node.lifecycle.problems.add_check(self._find_problems)
 
     def called(self, method: str, is_refused: bool) -> None:
@@ -110,7 +108,6 @@ class MethodCounts:
         counts.failed_at_ms = int(self._node.wall_clock() * 1000)
         if not is_replayed:
             self._failed_at[method] = self._node.clock.seconds()
-            self.on_failure(method, error.exception, error.text)
 
     def raised(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> CallFailed:
         """Count and log the exception of a query; return the error for its caller."""

@@ -141,7 +141,7 @@ class ApplicationCalls:
             return fail(error)
         is_large = has_many_values(data)
         converting = self._node.serving.convert(convert, len(data), timeout) if is_large else execute(convert)
-        return converting.addErrback(self._redirect)
+        return converting.addErrback(self._redirect, data, right is Right.READ)
 
     def _decode(self, codec: Any, data: bytes, what: str) -> Any:
         """Decode a call. Any thread may call this."""
@@ -156,10 +156,12 @@ class ApplicationCalls:
         except Exception as error:  # the codecs are made for data that one of them has encoded
             raise ConversionError(what, "declared", describe(error)) from error
 
-    def _redirect(self, failure: Failure) -> Failure:
+    def _redirect(self, failure: Failure, data: bytes, is_query: bool) -> Failure:
         """Send the client to the leader if this member does not know a call of a class. The leader may."""
         error = failure.value
-        if isinstance(error, UnknownCall) and (redirection := self._node.serving.redirection(error.method)):
+        if isinstance(error, UnknownCall) and (
+            redirection := self._node.serving.redirection(error.method, data, is_query)
+        ):
             raise redirection
         return failure
 

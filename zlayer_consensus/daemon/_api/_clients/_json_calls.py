@@ -95,7 +95,8 @@ class JsonCalls:
         except (AttributeError, ValueError, RecursionError) as error:
             raise ConversionError(what, "JSON", str(error)) from None
         if name not in known and (is_query or self._types.client_commands is not Any):
-            release, redirect = self._node.metrics().release, self._node.serving.redirection(name)
+            missing = "" if name in self._commands or name in self._queries else name
+            release, redirect = self._node.metrics().release, self._node.serving.redirection(missing)
             if release is not None and release.number != release.leading and redirect:
                 raise redirect
             lists = (("commands", self._commands), ("queries", self._queries))

@@ -1,0 +1,154 @@
+"""Tests for the failures that count against a release on probation, and for how many are too many."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from tests.kits.storage.executor import HeldExecutor
+from zlayer_consensus._encoding.raft_types import is_too_large
+from zlayer_consensus._encoding.typed import TypedCodec
+from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.node import Sample
+from zlayer_consensus.node._classes._failure_shares import fails_too_often, updated_shares
+from zlayer_consensus.status import ReleaseStatus
+
+
+@pytest.mark.parametrize(
+    ("calls", "tolerated", "share"),
+    [(5, 4, 0), (5, 4, 0.29), (11, 9, 0), (110, 12, 0), (105, 40, 0.1), (31, 30, 0.4), (350, 271, 0.5)],
+)
+def test_release_fails_at_one_failure_more_than_is_tolerated(calls: int, tolerated: int, share: float) -> None:
+    assert [fails_too_often(calls, tolerated + more, share) for more in (0, 1)] == [False, True]
+
+
+@pytest.mark.parametrize(("calls", "share"), [(4, 0), (5, 0.3), (1000, 1)])
+def test_all_calls_may_fail_if_they_are_few_or_have_failed_before(calls: int, share: float) -> None:
+    assert not fails_too_often(calls, calls, share)
+
+
+@pytest.mark.parametrize(
+    ("recorded", "reported", "is_complete", "expected"),
+    [
+        pytest.param((1, 1), [(1, 1), (0, 9)], False, 0.1, id="few calls are added up"),
+        pytest.param((0, 0), [(0.5, 100), (0, 900)], True, 0.5, id="the callers of one member"),
+        pytest.param((0.5, 100), [(0, 900)], False, 0.5, id="that member is missing"),
+        pytest.param((0.5, 100), [(0, 900)], True, 0, id="the bug is fixed"),
+        pytest.param((0.5, 100), [(0, 3)], True, 0.5, id="all have restarted"),
+        pytest.param((0.1, 100), [(1, 1)], True, 0.1, id="one failure after a restart"),
+        pytest.param((0.1, 100), [(1, 5)], True, 1, id="five of them"),
+        pytest.param((0.1, 100), [(0.11, 900)], True, 0.1, id="noise"),
+    ],
+)
+def test_recorded_share_changes_only_with_enough_evidence(
+    recorded: Any, reported: Any, is_complete: bool, expected: float
+) -> None:
+    reports = [ReleaseStatus("a", failure_shares={"m": share}, recent_calls={"m": calls}) for share, calls in reported]
+    assert updated_shares({"m": Sample(*recorded)}, reports, is_complete)["m"].share == expected
+
+
+def test_share_is_taken_from_a_member_that_reports_no_number_of_calls() -> None:
+    assert updated_shares({}, [ReleaseStatus("a", failure_shares={"m": 0.2})], False)["m"].share == 0.2
+
+
+@pytest.mark.parametrize(("value", "expected"), [([b""] * 11, True), ([bytes(1 << 20)] * 9, True), ([1], False)])
+def test_value_is_too_large_by_its_items_or_bytes_but_not_by_its_type(value: Any, expected: bool) -> None:
+    codec = TypedCodec(list[bytes], "result", max_items=10, max_depth=5, configure=None, max_bytes=100)
+    with pytest.raises(ConversionError) as raised:
+        codec.encode(value)
+    assert is_too_large(raised.value) == expected
+
+
+class OtherParameters:
+    @zc.command
+    def deposit(self, amount: int) -> None:
+        pass
+
+    @zc.query
+    def balance(self, currency: str) -> int:
+        return 0
+
+
+class BrokenSchedule:
+    @zc.command(every=1)
+    def sweep(self) -> None:
+        raise KeyError
+
+
+class FieldsTests(DeployTestCase):
+    def failure_of(self, node: zc.ConsensusNode) -> str:
+        self.cluster.run(0.3)
+        return release_of(node).failure
+
+    def test_nine_calls_that_meet_an_old_bug_do_not_fail_a_release_and_ten_do(self) -> None:
+        new = self.deploy(2, "good")
+        self.assertEqual(self.failures([new.propose(Account.deposit(each)) for each in [0] * 4 + [1] + [0] * 5]), 9)
+        self.assertEqual(self.failure_of(new), "")
+        self.failures([new.propose(Account.deposit(0))])
+        self.assertIn("deposit has failed in 10 of 11 calls", self.failure_of(new))
+
+    def test_share_of_a_query_outlives_all_members(self) -> None:
+        queries = [Account.balance(each % 5) for each in range(100)]
+        self.failures([self.nodes[1].query(each) for each in queries])
+        self.cluster.run(0.5)
+        for node_id in (1, 2, 3):
+            self.install(node_id, kill=True)
+        new = self.deploy(1, "good")
+        self.assertEqual(self.failures([new.query(each) for each in queries]), 20)
+        self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
+
+    def test_method_that_has_often_failed_may_not_fail_always(self) -> None:
+        self.failures([self.nodes[1].propose(Account.deposit(each)) for each in [0, 0, 1, 1, 1] * 20])
+        new = self.deploy(2, "bug")
+        self.failures([new.propose(Account.deposit(1)) for _ in range(40)])
+        self.assertIn("in 31 of 31 calls", self.failure_of(new))
+
+    def test_timer_counts_once_however_often_it_is_tried(self) -> None:
+        new = self.deploy(2, "good")
+        self.propose(Account.deposit_soon(0))
+        self.cluster.run(17, step=0.1)
+        self.assertEqual((new.metrics().methods["deposit"].failed, self.failure_of(new)), (5, ""))
+
+    def test_each_run_of_a_schedule_counts(self) -> None:
+        new = self.deploy(2, BrokenSchedule)
+        self.cluster.run(7, step=0.1)
+        self.assertIn("sweep has failed in 5 of 5 calls", self.failure_of(new))
+
+    def test_changes_that_are_too_large_do_not_count(self) -> None:
+        new = self.deploy(2, "good")
+        self.assertEqual(self.failures([new.propose(Account.pad(9 << 20)) for _ in range(5)]), 5)
+        self.assertEqual(self.failure_of(new), "")
+
+    def test_only_undecodable_calls_that_the_former_release_would_have_accepted_count(self) -> None:
+        new = self.deploy(2, OtherParameters)
+        wrong: list[dict[str, Any]] = [{"deposit": {"euros": 1}}, {"balance": {"heirs": "x"}}, {"typo": {}}]
+        self.assertEqual(self.failures(self.client_query(new, each) for each in wrong * 5), 15)
+        self.assertEqual(self.failure_of(new), "")
+        self.failures(self.client_query(new, {"balance": {}}) for _ in range(5))
+        self.assertIn("balance has failed in 5 of 5 calls, last with UnknownCall", self.failure_of(new))
+
+    def test_calls_that_fail_because_another_one_hangs_count_only_if_none_has_worked(self) -> None:
+        for node_id, first, has_failed in ((2, 1, False), (3, -1, True)):
+            new = self.deploy(node_id, f"release{node_id}")
+            self.assertGreater(self.failures(new.propose(Account.pad(each)) for each in [first, -1] + [1] * 11), 4)
+            self.assertEqual(bool(self.failure_of(new)), has_failed)
+
+
+class DatabaseTests(FieldsTests):
+    base = Database
+
+    def test_results_that_are_too_large_do_not_count(self) -> None:
+        new = self.deploy(2, "good")
+        self.assertEqual(self.failures([new.query(Account.echo(b"x", 9 << 20)) for _ in range(5)]), 5)
+        self.assertEqual(self.failure_of(new), "")
+
+    def test_queries_that_time_out_while_they_wait_for_a_thread_do_not_count(self) -> None:
+        new, thread = self.deploy(2, "good"), HeldExecutor()
+        new.machine._jobs._query_threads[:] = [thread]
+        self.assertEqual(self.failures([new.query(Account.balance(), timeout=6) for _ in range(20)]), 20)
+        thread.release_all()
+        new.machine._jobs._query_threads.clear()
+        self.assertEqual((self.failure_of(new), new.metrics().methods["balance"].failed), ("", 0))
