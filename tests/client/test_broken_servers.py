@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 from tests.kits.web.fake_cluster import ONE, TWO, ClientTestCase
 from zlayer_consensus._encoding import calls
-from zlayer_consensus._encoding.calls import NOT_YET, RESULT, Reply, encode_frame, take_frames
+from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame, take_frames
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused
 from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.kv._client import _stream
@@ -88,7 +88,7 @@ class BrokenServerTests(ClientTestCase):
         for body in (
             b"\0\0\0\1\1",
             frame(put, position=1),
-            frame(put, NOT_YET),
+            frame(put, 204),
             *map(frame, (None, [], [1], [1, "2", 2, 1], [*put, [b"a", b"short"]], found)),
         ):
             self.cluster.replace_responses(200, body)

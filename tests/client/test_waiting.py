@@ -20,13 +20,10 @@ from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.node.reads.test_waiting_queries import DURING_EVALUATION, Queue
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
-from zlayer_consensus._encoding.calls import NOT_YET, CallKind, decode_calls
 from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.client._batches import Batches
-from zlayer_consensus.client._drivers._driver import Request
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
-from zlayer_consensus.daemon._api._clients import _calls, _live_queries
+from zlayer_consensus.daemon._api._clients import _live_queries
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
 
 
@@ -220,36 +217,6 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         for _ in range(20):
             _ = self.wait(self.make(discover=True)).addErrback(lambda _: None)
         self.assertTrue(all(each.metrics().waiting_queries for each in self.cluster.nodes.values()))
-
-    def test_wait_of_a_client_of_0_3_is_served_without_an_evaluation_for_each_repetition(self) -> None:
-        client, data = self.make(), zc.Application(Queue).types.client_query_codec.encode(Queue.matching())
-        request = Request("POST", "/v1/calls", data, client._calls._calls._headers, call=(CallKind.WAIT, 0, 0))
-
-        def send() -> Deferred[Any]:
-            return Deferred.fromCoroutine(Batches(client._cluster.connection.caller).call(url, request, 10, 10))
-
-        url = f"http://client{self.home.node_id}:8000"
-        self.assertEqual([self.cluster.result(send()).status for _ in range(3)], [NOT_YET] * 3)
-        self.assertEqual(self.home.metrics().methods["matching"].calls, 1)
-        waiting = send()
-        self.put("job")
-        self.assertEqual(self.cluster.result(waiting, 0.2).body, b"\x81cjob")
-
-    def test_client_repeats_an_ordinary_query_at_members_of_0_3(self) -> None:
-        def decode_as_before(body: bytes) -> Any:
-            if (calls := decode_calls(body))[0].kind is CallKind.WATCH:
-                raise ValueError("Invalid enum value 4")
-            return calls
-
-        self.patch(_calls, "decode_calls", decode_as_before)
-        follower = Follower(self.make().watch(Queue.matching()))
-        self.cluster.run(2)
-        self.put("job")
-        self.cluster.run(1)
-        self.assertEqual((follower.results, self.waiters()), ([[], ["job"]], 0))
-        self.patch(_calls, "decode_calls", decode_calls)
-        self.cluster.run(1)
-        self.assertEqual((follower.results, self.waiters()), ([[], ["job"]], 1))
 
     def test_cancelling_or_closing_ends_the_wait_at_the_node(self) -> None:
         client = self.make()

@@ -22,7 +22,18 @@ from tests.kits.storage.log_store import SILENT, records_in, result
 from tests.kits.storage.snapshots import save
 from zlayer_consensus.cli import program
 from zlayer_consensus.kv import Put, encode
-from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
+from zlayer_consensus.raft import (
+    TOOLKIT_LEVEL,
+    Entry,
+    EntryKind,
+    FeatureLevels,
+    HardState,
+    LogId,
+    LogWrite,
+    Member,
+    Membership,
+    SnapshotPoint,
+)
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, Identity, InlineExecutor
 from zlayer_consensus.storage._log.record import SECTOR, RecordHeader
 
@@ -39,7 +50,8 @@ def incarnation(node_id: int) -> bytes:
 
 def members(*ids: int) -> Membership:
     """Makes a configuration of voters."""
-    return Membership.initial(Member(n, incarnation(n), f"host-{n}:7001", f"host-{n}:8001") for n in ids)
+    voters = [Member(n, incarnation(n), f"host-{n}:7001", f"host-{n}:8001") for n in ids]
+    return Membership.initial(voters, FeatureLevels(TOOLKIT_LEVEL, 1))
 
 
 MEMBERSHIP = members(1, 2, 3)

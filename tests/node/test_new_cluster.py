@@ -10,8 +10,7 @@ from zope.interface import implementer
 from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survivors
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster
 from zlayer_consensus import ApplyContext, ConsensusNode, MemStateMachine, SnapshotRestored
-from zlayer_consensus.errors import ApplyFailed, VersionTooOld
-from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.storage import INewCluster
 
 
@@ -76,16 +75,6 @@ class NewClusterTests(SynchronousTestCase):
         leader = self.start_cluster(1, 2, 3)
         self.cluster.result(leader.check_writes())
         self.assertEqual(self.state(leader), {"a": 1})
-
-    def test_node_with_older_toolkit_refuses_to_start_after_restore(self) -> None:
-        """An older toolkit would not call ``on_new_cluster``, so its state would differ from that of newer members."""
-        self.patch(_declaration, "TOOLKIT_LEVEL", 1)
-        backup = back_up(self.cluster, self.start_cluster(1, 2, 3))
-        restore_survivors(self.cluster, 1, time_ms=77)
-        self.assertRaises(VersionTooOld, self.cluster.make, 1)
-        restore(self.cluster, backup, 1, time_ms=77)
-        self.assertRaises(VersionTooOld, self.cluster.make, 1)
-        self.flushLoggedErrors(VersionTooOld)
 
     def test_exception_in_on_new_cluster_stops_node(self) -> None:
         @implementer(INewCluster)

@@ -98,9 +98,9 @@ class RestoringTestCase(CliTestCase):
 
 
 class LastReleaseTests(RestoringTestCase):
-    """Compatibility with data and messages recorded from 0.3.0."""
+    """Compatibility with data and messages recorded from 0.4.0."""
 
-    release = RELEASES / "0.3.0"
+    release = RELEASES / "0.4.0"
 
     def unpack(self, name: str) -> Path:
         return unpack(self.release / name, self.root)
@@ -141,8 +141,6 @@ class LastReleaseTests(RestoringTestCase):
                 version, envelope, number, message = decode(call["rpc"], body, 1)
                 for found, recorded in ((message, call[side]["fields"]), (envelope, call["envelope"])):
                     fields = fields_of(found)
-                    for proposal in fields.get("proposals", ()) if self.release.name == "0.3.0" else ():
-                        self.assertIsNone(proposal.pop())  # it is in no ordered session
                     self.assertEqual({name: fields[name] for name in recorded}, recorded)
                 self.assertEqual(encode(envelope, message, number, version), (call["rpc"], body))
 
@@ -180,8 +178,6 @@ class LastReleaseTests(RestoringTestCase):
                 request, recorded = b64decode(call["request"]), b64decode(call["response"])
                 status, response = _send(address, request, recorded.count(b"\n") if b"/v3/watch" in request else 0)
                 expected, found = _expectations(request, recorded), _expectations(request, response)
-                # The clients of 0.3.0 read this field in application_status, and ignore its copy at the top.
-                expected = {each for each in expected if not each.startswith("[].store.")}
                 wrong = expected - found | {each for each in found - expected if ".attributes." in each}
                 self.assertEqual((status, wrong), (call["status"], set()), call["name"])
 
@@ -207,14 +203,14 @@ class LastReleaseTests(RestoringTestCase):
 
 
 class TakenOverDataTests(RestoringTestCase):
-    """Directories that 0.3.0 has made from the data of older versions, named by their case, the way and the version.
+    """Directories of 0.3.0 on which 0.4.0 has run, named by their case, and the way and version of their origin.
 
-    One that was *continued* is a directory of that version on which 0.3.0 has run, and still has the old snapshot and
-    log. One that was *restored* is from a backup of that version, which 0.3.0 has converted if it was that of a class.
+    Each still has the old snapshot and log; only its newest configuration has toolkit level 4. One that was *continued*
+    began as a directory of that version. One that was *restored* began as a backup, which 0.3.0 has restored.
     """
 
     def directories(self) -> Iterator[tuple[str, Path]]:
-        cases = sorted((RELEASES / "0.3.0" / "taken-over").iterdir())
+        cases = sorted((RELEASES / "0.4.0" / "taken-over").iterdir())
         self.assertEqual({case.name.partition("-")[0] for case in cases}, ALL_CASES.keys())
         for case in cases:
             yield case.name.partition("-")[0], unpack(case, self.root)
@@ -237,18 +233,18 @@ class TakenOverDataTests(RestoringTestCase):
 
 
 class TooOldDataTests(RestoringTestCase):
-    """Before 0.3.0, a class or a database had other snapshots, and its log had calls without their changes."""
+    """Data on which 0.4.0 has not run."""
 
     def cases(self) -> Iterator[tuple[str, Path]]:
-        for each in ("sqlite-0.1.0", "sqlite-0.2.0", "class-0.2.0", "database-0.2.0"):
-            yield each.partition("-")[0], RELEASES / "too-old" / each
+        for case in sorted((RELEASES / "too-old").iterdir()):
+            yield case.name.partition("-")[0], case
 
     def contents_of(self, directory: Path) -> list[Any]:
         """Return what the log and the snapshots have, without the marks that opening a log adds."""
         lines = [*self.lines("dump", directory), *self.of_kind("snapshot", "stat", directory)]
         return [each for each in lines if each["kind"] != "record"]
 
-    def test_node_refuses_the_data_directory_of_a_class_or_database_and_leaves_its_data_unchanged(self) -> None:
+    def test_node_refuses_the_data_directory_and_leaves_its_data_unchanged(self) -> None:
         reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
         for name, case in self.cases():
             application, directory = ALL_CASES[name].application, unpack(case, self.root)
@@ -259,21 +255,25 @@ class TooOldDataTests(RestoringTestCase):
             reactor.call(service.startService)
             error = reactor.call(service.when_stopped)
             self.assertIsInstance(error, ClusterTooOld)
-            self.assertIn("to 0.3.0 first", str(error))
+            self.assertIn("0.4.0 first", str(error))
             after = self.contents_of(directory)
             self.assertEqual(after, before)
         self.flushLoggedErrors()
 
-    def test_restore_and_check_refuse_the_backup_of_a_class_or_database(self) -> None:
+    def test_restore_and_check_refuse_the_backup(self) -> None:
         for name, case in self.cases():
-            backup, application = case / "state.backup", f"{Shelves.__module__}:{_CLASSES[name]}"
-            self.assertIn("to 0.3.0 first", self.restore(name, backup, exit_code=15))
-            self.assertIn("to 0.3.0 first", self.run_program("check", application, backup, exit_code=15).output)
+            backup = case / "state.backup"
+            self.assertIn("0.4.0 first", self.restore(name, backup, exit_code=15))
             self.assertFalse((self.root / "new").exists())
+            if name in _CLASSES:
+                application = f"{Shelves.__module__}:{_CLASSES[name]}"
+                self.assertIn("0.4.0 first", self.run_program("check", application, backup, exit_code=15).output)
 
-    def test_backup_of_a_class_is_not_restored_without_the_class(self) -> None:
-        backup = RELEASES / "too-old" / "class-0.2.0" / "state.backup"
-        self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
+    def test_restore_refuses_to_cut_a_backup_before_its_level_has_risen(self) -> None:
+        directory, backup = unpack(RELEASES / "0.4.0/taken-over/kv-continued-0.3.0", self.root), self.root / "backup"
+        self.run_program("backup", backup, "--directory", directory)
+        options = ("--out", self.root / "new", "--member", _MEMBER, "--yes", "--before", "20")
+        self.run_program("restore", backup, *options, exit_code=15)
 
     def test_restore_refuses_an_exported_database_with_the_old_table_of_timers(self) -> None:
         file = self.root / "exported.sqlite"

@@ -10,16 +10,7 @@ from typing import TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from ..errors import (
-    CallFailed,
-    ClientClosed,
-    CommandRefused,
-    ConsensusError,
-    DomainError,
-    NodeStopped,
-    OutcomeUnknown,
-    ResultUnavailable,
-)
+from ..errors import ConsensusError, NodeStopped
 from .retries import SILENCE_TIMEOUT, is_temporary, retry_delays
 
 _T = TypeVar("_T")
@@ -31,43 +22,24 @@ async def retry(
     attempt: Callable[[float], Awaitable[_T]],
     timeout: float,
     silence: float | None = None,
-    *,
-    is_write: bool = False,
-    in_session: bool = False,
 ) -> _T:
     """Repeat an attempt, which takes a timeout, until it succeeds, is refused, or the time is over.
 
     :param sleep: pauses between attempts, and fails if there must be no further one.
     :param silence: the timeout of the first attempt, if it is not the usual one.
-    :param is_write: once a write may have been applied, any error is an unknown outcome.
-    :param in_session: whether such a write can be repeated.
     """
     end = clock.seconds() + timeout
-    limit, delays, unknown = silence or SILENCE_TIMEOUT, retry_delays(), ""
-    try:
-        while True:
-            started = clock.seconds()
-            try:
-                return await attempt(max(0.001, min(limit, end - started)))
-            except ConsensusError as error:
-                is_result = isinstance(error, DomainError | CallFailed | ResultUnavailable)
-                if is_result and not isinstance(error, CommandRefused):
-                    unknown = ""  # whichever attempt has applied the command
-                    raise
-                if is_write and (error.may_have_happened or isinstance(error, ClientClosed)):
-                    unknown = error.reason if isinstance(error, OutcomeUnknown) else str(error)
-                    if not in_session:
-                        raise
-                pause = next(delays)
-                if not is_temporary(error) or isinstance(error, NodeStopped) or clock.seconds() + pause >= end:
-                    raise
-            limit = max(limit, 2 * (clock.seconds() - started))  # the cluster may only be slow
-            await sleep(pause)
-    except ConsensusError as error:
-        if unknown and not isinstance(error, OutcomeUnknown):
-            ending = "" if unknown == str(error) else f"; a repetition ended with: {error}"
-            raise OutcomeUnknown(unknown + ending) from None
-        raise
+    limit, delays = silence or SILENCE_TIMEOUT, retry_delays()
+    while True:
+        started = clock.seconds()
+        try:
+            return await attempt(max(0.001, min(limit, end - started)))
+        except ConsensusError as error:
+            pause = next(delays)
+            if not is_temporary(error) or isinstance(error, NodeStopped) or clock.seconds() + pause >= end:
+                raise
+        limit = max(limit, 2 * (clock.seconds() - started))  # the cluster may only be slow
+        await sleep(pause)
 
 
 class ClockTiming:

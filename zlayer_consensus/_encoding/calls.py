@@ -25,9 +25,8 @@ MAX_RESPONSE_BYTES: Final = 64 << 20
 largest of the store is an event with two values of 16 MiB, in base64."""
 MAX_REPLY_BYTES: Final = MAX_RESPONSE_BYTES - (1 << 20)
 """The most data in the replies of one frame, and so the largest result that a node sends."""
-RESULT, NOT_YET, PART = 200, 204, 206
-"""The statuses of a result, of a wait that has ended without one, and of a part that comes before a result. Errors have
-their HTTP status."""
+RESULT, PART = 200, 206
+"""The statuses of a result, and of a part that comes before a result. Errors have their HTTP status."""
 WAIT_SECONDS: Final = 5.0
 """How long a node holds a wait. Each repetition shows that the node is alive, and still has a leader."""
 
@@ -42,8 +41,6 @@ class CallKind(IntEnum):
     COMMAND = 0
     QUERY = 1
     STALE_QUERY = 2
-    WAIT = 3
-    """Only clients of 0.3.0 send it."""
     WATCH = 4
 
 

@@ -147,8 +147,7 @@ def _show_tasks(tasks: PendingTasks, are_dropped: bool, out: Output) -> None:
 def _require_no_application(backup: BackupFile, writes_configurations: bool) -> None:
     """Refuse a backup that cannot be restored without ``--application``."""
     recorded = application_of(backup.end.membership)
-    # Before 0.3.0, a class had "migrations" in place of "evaluated". Trying the class on such a backup refuses it.
-    is_of_class = recorded and shapes_in(backup.end.membership.schema).keys() & {"evaluated", "migrations"}
+    is_of_class = recorded and "evaluated" in shapes_in(backup.end.membership.schema)
     if is_of_class or (writes_configurations and recorded not in ("kv", "")):
         raise click.UsageError(f"the cluster ran the application {recorded}; name it with --application MODULE:NAME")
 
@@ -306,6 +305,7 @@ def restore_command(
         paths = {verified(stack.enter_context(each), path, out): path for each, path in zip(opened, files, strict=True)}
         cut = range(0) if before is None else _cut(paths, before)
         plan = RestorePlan(list(paths))
+        plan.chosen.end.membership.levels.check_supported()
         tasks = PendingTasks()
         if application:
             tasks = _check(plan.chosen, paths[plan.chosen], application, directory, out)

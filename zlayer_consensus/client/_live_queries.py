@@ -15,8 +15,8 @@ from .._callers.waiting import Event, reply_margin, wait
 from .._encoding.calls import RESULT, Reply
 from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
 from .._read_sets import LiveResult
-from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
-from ._calls import Calls, unparsed
+from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError
+from ._calls import Calls
 from ._drivers._driver import Loop
 from ._drivers._responses import CallResponse
 from ._members import Members
@@ -79,18 +79,13 @@ class LiveQueries:
         raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_RESULT, limit)) from cause
 
     async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
-        try:
-            if (loop := self.driver.loop()) is None:
-                reply = await self._wait_alone(Wait(0, query, known), end)
-            else:
-                if (own := self._sets.get(loop)) is None:
-                    own = self._sets[loop] = _Set(self, loop)
-                    self._recent.append(own)
-                reply = await own.wait(query, known, end)
-        except RequestRefused as error:
-            if error.reason != "invalid_calls":
-                raise
-            return await self._ask_former_version(query, known, end)
+        if (loop := self.driver.loop()) is None:
+            reply = await self._wait_alone(Wait(0, query, known), end)
+        else:
+            if (own := self._sets.get(loop)) is None:
+                own = self._sets[loop] = _Set(self, loop)
+                self._recent.append(own)
+            reply = await own.wait(query, known, end)
         if reply is None:
             return None
         if reply.status != RESULT:
@@ -103,14 +98,6 @@ class LiveQueries:
         while results.set_id and not results.replies and self._left(end) > _PAUSE_SECONDS:
             results = await self.send(Changes(results.set_id, 0, [], []), results.member, end)
         return results.replies[0] if results.replies else None
-
-    async def _ask_former_version(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
-        """Send an ordinary query, because a member of 0.3.0 has no live ones."""
-        result = LiveResult.of((await self._calls.query(query, self._left(end), False, unparsed)).body)
-        if result.digest != known:
-            return result
-        await wait(self.driver, min(_PAUSE_SECONDS, self._left(end)), self.driver.closed)
-        return None
 
     def _left(self, end: float) -> float:
         return min(end - self.driver.seconds(), _ROUND_SECONDS)

@@ -57,7 +57,10 @@ def check_state(
     machine = application.make_machine()
     declaration = declaration_of(application, machine)
     memberships = [] if saved.chunks is None else [saved.point.membership]
-    for each in memberships + [Membership.decode(e.payload) for e in saved.entries if e.kind == EntryKind.CONFIG]:
+    memberships += [Membership.decode(each.payload) for each in saved.entries if each.kind == EntryKind.CONFIG]
+    if memberships:
+        declaration.check_newest(memberships[-1])
+    for each in memberships:
         declaration.check_cluster(each)
     try:
         if isinstance(machine, ClassMachine):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from typing import Any, Final
 
@@ -95,6 +96,7 @@ class KeyValueService:
         sequence: int = 0,
         timeout: float | None = None,
         forward: bool | None = None,
+        retry: bool = False,
     ) -> Deferred[Applied[Result]]:
         """Replicate a command; fires with its result and the index of its entry, once it is durable on a majority.
 
@@ -104,11 +106,12 @@ class KeyValueService:
         The keyword arguments and the errors are those of :meth:`ConsensusNode.propose
         <zlayer_consensus.node.ConsensusNode.propose>`. The session of another client counts as expired. A
         :class:`KeepAlive` and a :class:`TimeToLive` ignore the session, so their results are never from an earlier
-        attempt.
+        attempt. ``retry`` is off by default, because remote clients repeat their commands themselves.
 
         :raises DomainError: if the store refuses the command, which then has changed nothing.
         """
-        applied = self._propose(self._node.propose_with_index, client, command, session, sequence, timeout, forward)
+        submit = partial(self._node.propose_with_index, retry=retry)
+        applied = self._propose(submit, client, command, session, sequence, timeout, forward)
         return applied.addCallback(_decoded, client)
 
     def execute_encoded(
@@ -150,7 +153,6 @@ class KeyValueService:
                 sequence=sequence,
                 timeout=seconds,
                 forward=forward,
-                retry=False,  # the client does that
                 frees_space=frees_space(command),
             )
 

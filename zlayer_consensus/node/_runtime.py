@@ -133,13 +133,15 @@ class Runtime:
                 name=me.name,
                 configured=configured,
             )
+        if recovered.configs:  # before anything reads data that may be too old, or of another application
+            node.declaration.check_newest(Membership.decode(recovered.configs[-1].payload))
+        elif recovered.snapshot is not None:
+            node.declaration.check_newest(recovered.snapshot.membership)
         run_ids = RunIds(node, log_store)
         run_ids.load()
         applied = AppliedState(self.machine)
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)
-        if recovered.configs:  # before the core compares the versions, which means nothing between two applications
-            node.declaration.check_name(Membership.decode(recovered.configs[0].payload))
         for entry in recovered.configs:  # those that it would replay
             if applied.index < entry.index <= recovered.hard_state.commit:
                 node.declaration.check_cluster(Membership.decode(entry.payload))

@@ -72,4 +72,3 @@ from ._types import SchemaId as SchemaId
 from ._types import Term as Term
 from ._types import TOOLKIT_LEVEL as TOOLKIT_LEVEL
 from ._types import CANNOT_LEAD as CANNOT_LEAD
-from ._types import ORDERED_LEVEL as ORDERED_LEVEL

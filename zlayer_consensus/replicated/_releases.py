@@ -106,8 +106,7 @@ class Release:
         numbers = {key: int.from_bytes(value) for key, value in known.items() if key.startswith(RELEASE)}
         highest = max(numbers.values(), default=0)
         number = numbers.get(self._key, highest + 1)
-        # Ids without a hyphen are those of 0.3.0, which numbers a release by counting the records.
-        forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT and b"-" in key]
+        forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT]
         return number, {
             **dict.fromkeys(forgotten),
             self._key: number.to_bytes(4),

@@ -12,7 +12,18 @@ from tests.kits.simulated_nodes.disasters import back_up_directory, verified
 from tests.kits.storage.log_store import DIRECTORY, entry, log_on, records, result, segments
 from tests.kits.storage.snapshots import ignore, save
 from zlayer_consensus._encoding import cbor
-from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, SnapshotPoint
+from zlayer_consensus.raft import (
+    TOOLKIT_LEVEL,
+    Entry,
+    EntryKind,
+    FeatureLevels,
+    HardState,
+    LogId,
+    LogWrite,
+    Member,
+    Membership,
+    SnapshotPoint,
+)
 from zlayer_consensus.storage import FileStateMachine, Identity, InlineExecutor, Manifest
 from zlayer_consensus.storage._offline.backup import BackupFile, BackupHeader, encode_backup_head
 from zlayer_consensus.storage._snapshots.format import frame
@@ -20,7 +31,9 @@ from zlayer_consensus.testing import SimulatedFileSystem
 
 CLUSTER = b"c" * 16
 MEMBERS = Membership.initial(
-    [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)], schema=cbor.dumps({"name": "kv"})
+    [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)],
+    FeatureLevels(TOOLKIT_LEVEL, 1),
+    cbor.dumps({"name": "kv"}),
 )
 POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 

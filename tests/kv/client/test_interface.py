@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import runpy
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, succeed
@@ -12,7 +13,7 @@ from twisted.internet.task import deferLater
 
 from tests import ROOT
 from tests.kits.kv.store_clients import StoreTestCase
-from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.kits.simulated_nodes.node_cluster import log_lines, parts
 from zlayer_consensus import kv
 from zlayer_consensus.client import _caller
 from zlayer_consensus.errors import (
@@ -23,6 +24,7 @@ from zlayer_consensus.errors import (
     LockLost,
     OutcomeUnknown,
     OutOfSpace,
+    Overloaded,
     ProposalTooLarge,
     RequestRefused,
 )
@@ -150,54 +152,69 @@ class KeyTests(StoreTestCase):
         leader = self.result(self.client.election("job").leader())
         self.assertEqual(leader and leader.value, b"me")
 
-    def test_delete_succeeds_without_a_session_when_disks_are_full(self) -> None:
-        for key in (b"a", b"b"):
-            self.result(self.other.put(key, b""))
-        for node in self.cluster.nodes.values():
-            self.patch(node, "register_session", lambda **_: fail(OutOfSpace([1, 2])))
 
-            def only_freeing(data: bytes, propose: Any = node.propose_with_index, **options: Any) -> Any:
-                return propose(data, **options) if options["frees_space"] else fail(OutOfSpace([1, 2]))
+class LocalWriteTests(StoreTestCase):
+    """A local client leaves the repetition of its writes to the session of its node."""
 
-            self.patch(node, "propose_with_index", only_freeing)
-        self.error(OutOfSpace, self.client.put(b"c", b""))
-        self.assertEqual(self.result(self.client.delete(b"a")).deleted, 1)
-        self.assertEqual(self.result(self.client.compact(4)), 4)
-        self.delay_results(Delete, None, count=1)
-        self.error(OutcomeUnknown, self.client.delete(b"b"))
+    def lose_replies(self, share: float) -> None:
+        self.cluster.network.link(self.home.peer_address, self.leader.peer_address).reply_loss = share
 
-    def test_refused_write_raises_outcome_unknown_only_if_it_was_a_retry(self) -> None:
-        """When a retry is refused, the first attempt may be in the leader's log and be applied later."""
-        client = self.make(self.leader, alone=True)
-        self.result(client.put(b"a", b"old"))
-        checks = itertools.count()
+    def refuse(self, count: int) -> None:
+        """Let the leader be overloaded for so many proposals."""
+        errors = itertools.chain([Overloaded("proposals", 1)] * count, itertools.repeat(None))
+        self.patch(parts(self.leader).proposals, "check_limits", Mock(side_effect=errors))
 
-        def check(_node_id: int, _command: bytes) -> None:
-            if next(checks):
-                raise DomainError("frozen", "no writes for now")
+    def setUp(self) -> None:
+        super().setUp()
+        self.result(self.client.put(b"a", b""))  # registers the session
 
-        propose = self.leader.propose_with_index
+    def test_clients_of_one_node_share_its_session(self) -> None:
+        self.result(gatherResults([self.make().put(b"a", b"") for _ in range(3)]))
+        self.assertEqual(len(parts(self.leader).applied.sessions), 1)
 
-        def time_out_once(data: bytes, **options: Any) -> Deferred[Any]:
-            self.patch(self.leader, "propose_with_index", propose)
-            return propose(data, **{**options, "timeout": 0.01})
+    def test_write_is_applied_once_when_its_reply_is_lost(self) -> None:
+        self.lose_replies(1)
+        writing = self.client.put(b"a", b"")
+        self.wait(0.1)
+        self.lose_replies(0)
+        self.assertEqual(self.result(writing).version, 2)
 
-        self.patch(self.cluster, "check_command", check)
-        self.patch(self.leader, "propose_with_index", time_out_once)
-        self.cluster.network.default.delay = (0.1, 0.1)
-        self.assertIn("no writes for now", str(self.error(OutcomeUnknown, client.put(b"a", b"new"))))
-        self.wait(1)
-        self.assertEqual(self.result(self.other.range(b"a")).kvs[0].value, b"new")
-        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"")).reason, "frozen")
+    def test_write_is_repeated_after_overloaded_until_its_timeout(self) -> None:
+        self.refuse(3)
+        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 2)
+        self.refuse(100)
+        self.error(Overloaded, self.client.put(b"a", b"", timeout=2), 2)
 
-    def test_write_is_applied_once_when_its_results_are_lost(self) -> None:
-        self.delay_results(Put, None, count=2)
-        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
-        self.delay_results(Put, None, count=1)
-        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"", lease=5)).reason, "lease_not_found")
-        self.delay_results(Put, None)
-        self.error(OutcomeUnknown, self.client.put(b"a", b"", timeout=2), 2.1)
+    def test_overloaded_after_a_lost_reply_leaves_the_outcome_unknown(self) -> None:
+        self.lose_replies(1)
+        writing = self.client.put(b"a", b"", timeout=5)
+        self.wait(0.1)
+        self.lose_replies(0)
+        self.refuse(1)
+        self.error(OutcomeUnknown, writing)
         self.assertEqual(self.result(self.client.range(b"a")).kvs[0].version, 2)
+
+    def test_closing_gives_an_unknown_outcome_only_to_a_write_in_progress(self) -> None:
+        self.refuse(100)
+        refused = self.client.put(b"a", b"")
+        self.wait(0.6)
+        writing = self.client.put(b"a", b"")
+        self.result(self.client.close())
+        self.failureResultOf(refused, ClientClosed)
+        self.failureResultOf(writing, OutcomeUnknown)
+
+    def test_keepalive_does_not_wait_for_a_whole_burst(self) -> None:
+        self.result(self.client.execute(kv.Grant(60, 7)))
+        self.cluster.network.default.delay = (0.01, 0.01)
+        writes = [self.client.put(b"a", b"") for _ in range(1100)]
+        self.result(self.client.execute(kv.KeepAlive(7)))
+        self.assertNoResult(writes[-1])
+        self.result(gatherResults(writes))
+
+    def test_delete_succeeds_without_a_session_when_disks_are_full(self) -> None:
+        self.patch(parts(self.leader).space, "refusal", lambda: OutOfSpace([1, 2]))
+        self.error(OutOfSpace, self.other.put(b"c", b""))
+        self.assertEqual(self.result(self.other.delete(b"a")).deleted, 1)
 
 
 class WatchTests(StoreTestCase):
@@ -571,6 +588,55 @@ class InProcessClientTests(StoreTestCase):
 
 class HttpKeyTests(KeyTests):
     over_http = True
+
+    def test_delete_succeeds_without_a_session_when_disks_are_full(self) -> None:
+        for key in (b"a", b"b"):
+            self.result(self.other.put(key, b""))
+        for node in self.cluster.nodes.values():
+            self.patch(node, "register_session", lambda **_: fail(OutOfSpace([1, 2])))
+
+            def only_freeing(data: bytes, propose: Any = node.propose_with_index, **options: Any) -> Any:
+                return propose(data, **options) if options["frees_space"] else fail(OutOfSpace([1, 2]))
+
+            self.patch(node, "propose_with_index", only_freeing)
+        self.error(OutOfSpace, self.client.put(b"c", b""))
+        self.assertEqual(self.result(self.client.delete(b"a")).deleted, 1)
+        self.assertEqual(self.result(self.client.compact(4)), 4)
+        self.delay_results(Delete, None, count=1)
+        self.error(OutcomeUnknown, self.client.delete(b"b"))
+
+    def test_refused_write_raises_outcome_unknown_only_if_it_was_a_retry(self) -> None:
+        """When a retry is refused, the first attempt may be in the leader's log and be applied later."""
+        client = self.make(self.leader, alone=True)
+        self.result(client.put(b"a", b"old"))
+        checks = itertools.count()
+
+        def check(_node_id: int, _command: bytes) -> None:
+            if next(checks):
+                raise DomainError("frozen", "no writes for now")
+
+        propose = self.leader.propose_with_index
+
+        def time_out_once(data: bytes, **options: Any) -> Deferred[Any]:
+            self.patch(self.leader, "propose_with_index", propose)
+            return propose(data, **{**options, "timeout": 0.01})
+
+        self.patch(self.cluster, "check_command", check)
+        self.patch(self.leader, "propose_with_index", time_out_once)
+        self.cluster.network.default.delay = (0.1, 0.1)
+        self.assertIn("no writes for now", str(self.error(OutcomeUnknown, client.put(b"a", b"new"))))
+        self.wait(1)
+        self.assertEqual(self.result(self.other.range(b"a")).kvs[0].value, b"new")
+        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"")).reason, "frozen")
+
+    def test_write_is_applied_once_when_its_results_are_lost(self) -> None:
+        self.delay_results(Put, None, count=2)
+        self.assertEqual(self.result(self.client.put(b"a", b"")).version, 1)
+        self.delay_results(Put, None, count=1)
+        self.assertEqual(self.error(DomainError, self.client.put(b"a", b"", lease=5)).reason, "lease_not_found")
+        self.delay_results(Put, None)
+        self.error(OutcomeUnknown, self.client.put(b"a", b"", timeout=2), 2.1)
+        self.assertEqual(self.result(self.client.range(b"a")).kvs[0].version, 2)
 
 
 class HttpWatchTests(WatchTests):

@@ -13,8 +13,6 @@ from tests.kits.simulated_nodes.deploys import release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.daemon._api._monitoring._status import without_texts
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, OutOfSpace
-from zlayer_consensus.node._classes import _probation
-from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.replicated._records import RELEASE
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
@@ -229,11 +227,6 @@ class ProbationTests(BankTestCase):
     def test_another_label_makes_another_release(self) -> None:
         new = self.deploy(self.one, Bank, release_label="1e10")
         self.assertEqual((new.is_leader, release_of(new).number), (True, 2))
-
-    def test_no_release_is_judged_while_a_member_of_an_older_version_may_take_part(self) -> None:
-        self.patch(_probation, "ORDERED_LEVEL", ORDERED_LEVEL + 1)
-        self.deploy(self.one, Buggy)
-        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 10)
 
 
 class MigrationTests(BankTestCase):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import zlib
-from unittest import mock
 
+import attrs
 from twisted.logger import LogLevel
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, parts
@@ -12,15 +12,13 @@ from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import MAX_STATUS_BYTES, StatusReply, StatusRequest
 from zlayer_consensus.node import BACKGROUND_FAILED, Found
 from zlayer_consensus.node._base._events import RecentEvents
-from zlayer_consensus.node._health import _status
 
 
 class StatusTests(NodeTestCase):
-    def test_background_failure_is_sent_under_the_name_by_which_the_last_version_hides_its_text(self) -> None:
-        self.leader.serving.add_check(lambda _status: [Found(BACKGROUND_FAILED, "fails at work: secret", "work")])
-        with mock.patch.object(_status, "_decode", side_effect=_status._decode) as decode:
-            status, _ = self.cluster.result(self.follower.serving.ask_status(self.leader.node_id))
-        self.assertIn(b'"kind":"task_failed"', zlib.decompress(decode.call_args.args[0].status))
+    def test_background_failure_is_recognized_under_the_name_that_version_0_4_sends(self) -> None:
+        former = attrs.evolve(BACKGROUND_FAILED, name="task_failed")
+        self.leader.serving.add_check(lambda _status: [Found(former, "fails at work: secret", "work")])
+        status, _ = self.cluster.result(self.follower.serving.ask_status(self.leader.node_id))
         self.assertIn("background_failed", [each.kind for each in status.problems])
 
     def test_ask_status_returns_status_of_each_member(self) -> None:

@@ -14,10 +14,8 @@ from tests.kits.simulated_nodes.node_cluster import envelope_from, parts, propos
 from zlayer_consensus.errors import DeadlineExceeded, PeerUnreachable, SessionExpired
 from zlayer_consensus.network import MAX_FORWARDED, ForwardedProposal, ProposeRequest
 from zlayer_consensus.node import CommandApplied
-from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.node._members._peers import Peers
 from zlayer_consensus.node._writes import _ordered_calls
-from zlayer_consensus.raft import ORDERED_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 
@@ -297,26 +295,6 @@ class SessionTests(OrderTestCase):
         self.failureResultOf(second, CancelledError)
         self.failureResultOf(third, zc.NodeStopped)
         self.assertEqual(calls.count, 0)
-
-    def test_calls_share_no_entry_until_all_members_know_that_and_then_do_without_a_restart(self) -> None:
-        old = self.patch(_declaration, "TOOLKIT_LEVEL", ORDERED_LEVEL - 1)
-        self.begin()
-        old.restore()
-        for node in (self.leader, self.follower):
-            self.restart(node.node_id)
-        self.leader, self.follower = self.cluster.leader(), self.cluster.nodes[self.follower.node_id]
-        self.assertGreaterEqual(self.entries_for(lambda: self.call(range(100))), 100)
-        last_id = self.propose(Notes.new_id())
-        during = self.call(range(100, 400))
-        self.restart(self.other.node_id)
-        results = self.cluster.result(during)
-        self.assertCountEqual(results, range(101, 401))
-        self.leader = self.cluster.leader()
-        self.cluster.until(lambda: self.leader.metrics().cluster_toolkit_level >= ORDERED_LEVEL)
-        self.cluster.settle()
-        self.assertLess(self.entries_for(lambda: self.call(range(400, 500))), 10)
-        self.assertGreater(self.propose(Notes.new_id()), last_id + 400)
-        self.assertEqual(self.query(InFields.notes())[400:], list(range(400, 500)))
 
 
 class SharedEntryTests(OrderTestCase):

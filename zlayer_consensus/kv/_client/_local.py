@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from twisted.internet.defer import Deferred
 
 from ..._access.rights import ANYBODY
 from ..._callers.local_retries import ClockTiming, retry
-from ..._callers.sessions import Sessions
+from ..._callers.retries import retry_delays
+from ..._callers.waiting import Slots, reply_margin
 from ...client import EndSignal
-from ...errors import (
-    ClientClosed,
-)
+from ...errors import ClientClosed, OutcomeUnknown, Overloaded
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ._backend import OpenWatch
 from ._base import BaseKeyValueClient
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from ...node import ConsensusNode
 
 _T = TypeVar("_T")
+_WRITES: Final = 512
+"""How many writes are at the node at a time. More would delay keepalives, which share its queues with them."""
 
 
 class LocalClient(BaseKeyValueClient):
@@ -40,9 +42,8 @@ class LocalClient(BaseKeyValueClient):
 
         super().__init__(node.clock, timeout)
         self._backend.check_thread = node.serving.check_thread
-        self._node = node
         self._service = KeyValueService(node)
-        self._sessions = Sessions(ClockTiming(self.clock), self._register)
+        self._write_slots = Slots(ClockTiming(self.clock), _WRITES, "writes")
         self._disconnected = EndSignal()
         self._stopped = node.when_stopped()
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)
@@ -62,18 +63,28 @@ class LocalClient(BaseKeyValueClient):
         _ = self.close()
 
     async def _execute(self, command: Command, timeout: float, silence: float | None) -> Result:
-        is_write = not isinstance(command, KeepAlive | TimeToLive)
+        if not isinstance(command, KeepAlive | TimeToLive):
+            return await self._write_slots.run(partial(self._write, command), timeout)
+        # These may be applied twice. In the node's session, they would have to wait for all earlier writes.
+        execute = partial(self._service.execute, ANYBODY, command)
+        return (await self._retry(lambda limit: execute(timeout=limit), timeout, silence)).result
 
-        async def send(session: int, sequence: int, seconds: float) -> Result:
-            def attempt(limit: float) -> Deferred[Result]:
-                applied = self._service.execute(ANYBODY, command, session=session, sequence=sequence, timeout=limit)
-                return applied.addCallback(lambda each: each.result)
-
-            return await self._retry(attempt, seconds, silence, is_write=is_write, in_session=bool(session))
-
-        if not is_write:
-            return await send(0, 0, timeout)
-        return await self._sessions.write(send, timeout)
+    async def _write(self, command: Command, timeout: float) -> Result:
+        """Write in the node's session, which repeats a command after every temporary error but ``Overloaded``."""
+        closed, delays, end = self._disconnected, retry_delays(), self.clock.seconds() + timeout
+        while True:
+            closed.check()
+            left = max(0.001, end - self.clock.seconds())
+            writing = self._service.execute(ANYBODY, command, timeout=left, retry=True)
+            try:
+                return (await closed.interrupt(writing)).result
+            except ClientClosed as error:
+                raise OutcomeUnknown(str(error)) from None
+            except Overloaded:  # the node raises it only if no attempt may have been applied
+                pause = next(delays)
+                if self.clock.seconds() + pause >= end - reply_margin(timeout):
+                    raise
+            await closed.interrupt(self._backend.pause(pause))
 
     async def _range(self, request: Range, stale: bool, timeout: float) -> RangeResult:
         read = await self._retry(
@@ -88,11 +99,8 @@ class LocalClient(BaseKeyValueClient):
         self._disconnected.happen(ClientClosed())
         self._stopped.cancel()
 
-    async def _register(self, seconds: float) -> int:
-        return await self._retry(lambda limit: self._node.register_session(timeout=limit), seconds)
-
     async def _retry(
-        self, attempt: Callable[[float], Deferred[_T]], timeout: float, silence: float | None = None, **kind: bool
+        self, attempt: Callable[[float], Deferred[_T]], timeout: float, silence: float | None = None
     ) -> _T:
         """Repeat an attempt until the client is closed; see :func:`retry`."""
         closed = self._disconnected
@@ -103,5 +111,4 @@ class LocalClient(BaseKeyValueClient):
             lambda limit: closed.interrupt(attempt(limit)),
             timeout,
             silence,
-            **kind,
         )

@@ -9,12 +9,10 @@ from typing import Any
 from ..._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from ..._encoding import cbor
 from ..._util.addresses import name_rule
-from ...errors import ClusterTooOld, ConfigError, TypesChanged, WrongApplication
+from ...errors import ConfigError, TypesChanged, WrongApplication
 from ...raft import TOOLKIT_LEVEL, FeatureLevels, Membership
 from ._application import Application
 
-_APSW_LEVEL = 3
-"""Version 0.1.0 worked at a lower toolkit level. Version 0.2.0 had ``migrations`` in the schema of every class."""
 _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
 INCOMPATIBLE_REMEDY = "No version may do that: restore the old declaration, and add a field or a class instead"
@@ -57,17 +55,22 @@ class Declaration:
             rule = f"must have room for the initial state of {len(self.initial_state)} bytes; load data by commands"
             raise ConfigError("max_proposal_bytes", config.max_proposal_bytes, rule)
 
-    def check_name(self, recorded: Membership) -> None:
+    def _check_name(self, recorded: Membership) -> None:
         """Check that a cluster runs this application. All of a cluster's configurations have the same name.
 
         :raises WrongApplication: if it runs another one.
-        :raises ClusterTooOld: if its commands were applied by a release that this one cannot continue.
         """
         if (name := application_of(recorded)) not in (self.name, ""):
             raise WrongApplication(name, self.name)
-        is_before_apsw = recorded.levels.toolkit < _APSW_LEVEL and "evaluated" in shapes_in(self.schema)
-        if name and (is_before_apsw or "migrations" in shapes_in(recorded.schema)):
-            raise ClusterTooOld("its log has the calls of a class or a database without their changes")
+
+    def check_newest(self, recorded: Membership) -> None:
+        """Check the newest known configuration of a cluster. Earlier ones may have any lower toolkit level.
+
+        :raises WrongApplication: if the cluster runs another application.
+        :raises ClusterTooOld: if it may have members that cannot read what this version writes.
+        """
+        self._check_name(recorded)
+        recorded.levels.check_supported()
 
     def check_cluster(self, recorded: Membership) -> None:
         """Check that this node can take part in a cluster with a committed configuration.
@@ -76,7 +79,7 @@ class Declaration:
         :raises VersionTooOld: if the cluster works at a later version.
         :raises TypesChanged: if the types differ without a new version, or in a way that no version allows.
         """
-        self.check_name(recorded)
+        self._check_name(recorded)
         self.levels.check(recorded.levels)
         if recorded.schema and _kind_of_state(recorded.schema) != _kind_of_state(self.schema):
             raise TypesChanged(recorded.levels.application, "the kind of state has changed", INCOMPATIBLE_REMEDY)

@@ -79,7 +79,6 @@ class Batch(Job):
     :param context: of the first call.
     :param full: the error for what does not free space, while disks are full.
     :param hanging: methods that are not started.
-    :param may_share: whether all members know entries with several calls.
     """
 
     node_id: int
@@ -89,7 +88,6 @@ class Batch(Job):
     context: ApplyContext
     full: OutOfSpace | None
     hanging: Container[str]
-    may_share: bool
     max_bytes: int
     max_entries: int
     seconds: Callable[[], float]
@@ -127,7 +125,7 @@ class Batch(Job):
                 index += 1
             if room <= 0 or now >= end or self.draft.is_batch_over:
                 break
-        self.encoded = self.encode(self.done, self.may_share and bool(self.calls) and not self.full)
+        self.encoded = self.encode(self.done, may_share=bool(self.calls) and not self.full)
         self.draft.end_batch()
 
     def _call(self, call: Call, context: ApplyContext, now: float) -> CallOutcome:

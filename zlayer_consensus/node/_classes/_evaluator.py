@@ -10,7 +10,7 @@ from typing import Final
 
 from ..._encoding.method_calls import OWN_PREFIX, method_in
 from ...errors import ConsensusError, ConversionError, DomainError, InvalidMessage, UnknownCall
-from ...raft import ORDERED_LEVEL, NewEntry
+from ...raft import NewEntry
 from ...storage import ApplyContext
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
@@ -169,7 +169,6 @@ class Evaluator(Part):
                 context=context,
                 full=full,
                 hanging=self._runner.hanging_methods(),
-                may_share=self._core.settled_membership.levels.toolkit >= ORDERED_LEVEL,
                 max_bytes=min(limits.batch_bytes, RESERVE_BATCH_BYTES) if full else limits.batch_bytes,
                 max_entries=limits.batch_entries,
                 seconds=self._clock.seconds,

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from ..._encoding.method_calls import OWN_PREFIX
 from ..._encoding.raft_types import is_too_large
 from ...errors import DomainError, StorageFull, UnknownCall
-from ...raft import ORDERED_LEVEL, RaftCore
+from ...raft import RaftCore
 from ...status import ReleaseStatus
 from .._base._context import NodeContext, Part
 from .._execution._replies import call_failed, describe
@@ -60,11 +60,6 @@ class Probation(Part):
         """Whether this member's release leads. Otherwise its queries may fail because of what another one writes."""
 
     @property
-    def is_enabled(self) -> bool:
-        """Whether all members know probation and the ranking that goes with it."""
-        return self._core.committed_membership.levels.toolkit >= ORDERED_LEVEL
-
-    @property
     def verdict(self) -> Verdicts | None:
         """What this leader has to record before any further command."""
         term, decided = self._decided
@@ -95,7 +90,7 @@ class Probation(Part):
         """Return whether the lead may go to a release now. If that is still to be judged, the log has to count this."""
         own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
         is_judged = bool(target.number if trial is None else trial.failure)
-        if is_judged or target.skips_probation or target.id == own.id or not (own.leading and self.is_enabled):
+        if is_judged or target.skips_probation or target.id == own.id or not own.leading:
             return True
         if self.verdict is not None:
             return False
@@ -123,7 +118,7 @@ class Probation(Part):
         if not self._config.probation or all(each and each.id == own.id for each in voters.values()):
             self._decide(own.id, None)
         elif not own.is_on_probation:
-            if former and own.leading and not own.number and not own.failure and self.is_enabled:
+            if former and own.leading and not own.number and not own.failure:
                 self._decide(own.id, Trial(1))  # it has won an election, so nobody has recorded a handover
         elif self.seconds_left() is None or own.number != own.leading:  # its migrations do not count
             self._ends = term, now + self._config.probation

@@ -88,8 +88,6 @@ class Releases(Part, OwnRelease):
         own = self._machine.release(self._me.identity.cluster_id)
         if own.failure and not self._config.probation:
             own = replace(own, failure="", failed_method="", failure_text="")
-        if (own.lacks or own.is_stale) and not self.probation.is_enabled:  # older members would rank it differently
-            own = replace(own, lacks=(), is_stale=False, adds=())
         unfit = self._failure or own.unfit or (self._obstacle if own.pending else "")
         return own if unfit == own.unfit else replace(own, unfit=unfit)
 

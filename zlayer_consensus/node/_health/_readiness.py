@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from twisted.internet.defer import Deferred
 
+from ...errors import ClusterTooOld
 from ...raft import RaftCore, Role
 from .._base._context import NodeContext, Part
 from .._driver import Driver
@@ -65,6 +66,15 @@ class Readiness(Part):
         if not self._asking:
             self._ask()
         self._event_log.check_quorum(self._valid)
+        if self._complete > float("-inf"):
+            self._check_level()
+
+    def _check_level(self) -> None:
+        """Stop in a cluster that is too old. A blank node that a leader has added knows that once it has caught up."""
+        try:
+            self._core.membership.levels.check_supported()
+        except ClusterTooOld as error:
+            self._lifecycle.fail(error)
 
     def _ask(self) -> None:
         self._asking = True

@@ -19,9 +19,8 @@ from .._members._peers import Peers
 
 _TIMEOUT: Final = 2.0
 """Seconds to wait for the status of a member."""
-_SENT_AS: Final = "task_failed"
-"""The name of ``background_failed`` between members. Only by this name does a member of 0.3.0 know to hide the text of
-the exception from clients that may not read."""
+_FORMER_NAME: Final = "task_failed"
+"""Members of 0.4.0 send ``background_failed`` by this name, and understand both."""
 
 
 class StatusReports(Part):
@@ -47,14 +46,13 @@ class StatusReports(Part):
         It then fits into one packet, and so still arrives over a link that drops large ones, to say what is wrong.
         """
         status = msgspec.structs.replace(self._metrics(), members=(), calls={}, methods={}, tasks={})
-        status = _renamed(status, BACKGROUND_FAILED.name, _SENT_AS)
         return StatusReply(zlib.compress(msgspec.json.encode(status)), self._node.events.since(request.since_ms))
 
 
 def _decode(reply: Any) -> tuple[Status, tuple[Event, ...]]:
     try:
         text = zlib.decompressobj().decompress(reply.status, MAX_STATUS_BYTES)
-        return _renamed(msgspec.json.decode(text, type=Status), _SENT_AS, BACKGROUND_FAILED.name), reply.events
+        return _renamed(msgspec.json.decode(text, type=Status), _FORMER_NAME, BACKGROUND_FAILED.name), reply.events
     except (zlib.error, ValueError, RecursionError) as error:
         raise InvalidMessage(f"the status is not valid: {error}") from None
 

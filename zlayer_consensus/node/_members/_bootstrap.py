@@ -357,7 +357,7 @@ class Bootstrap(Part):
         :raises _NeedsNewId: if this node has no data, and a member has its name, or a former member had its id.
         :raises NodeRemoved: if its id was removed after this node had found the cluster.
         :raises BootstrapMismatch: if the id belongs to another member.
-        :raises WrongApplication, ClusterTooOld: if this node cannot apply the cluster's commands.
+        :raises WrongApplication, ClusterTooOld: if this node does not fit the cluster.
         """
         try:
             membership = Membership.decode(reply.membership)
@@ -365,7 +365,7 @@ class Bootstrap(Part):
             raise BootstrapMismatch(
                 f"node {reply.node_id} sent a configuration that cannot be read: {error}"
             ) from error
-        self._node.declaration.check_name(membership)
+        self._node.declaration.check_newest(membership)
         node_id, members = self._me.node_id, membership.members
         for member in members.values():
             if member.incarnation == self._me.identity.incarnation:

@@ -56,7 +56,7 @@ class RemoveVoter(Operation, frozen=True):
 
 
 class RemoveLearner(Operation, frozen=True):
-    """Remove a member without a vote. Members of 0.3.0 forward this; later ones use :class:`RemoveVoter`."""
+    """Remove a member only if it has no vote. The simulator needs that, to keep its quorum."""
 
     name = "remove_learner"
     node_id: int

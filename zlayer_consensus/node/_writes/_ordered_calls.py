@@ -12,7 +12,6 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._callers.retries import SILENCE_TIMEOUT, is_temporary, retry_delays
-from ..._callers.sessions import WINDOW
 from ..._encoding.typed import Codec
 from ...errors import (
     CommandRefused,
@@ -28,7 +27,7 @@ from ...errors import (
     SessionExpired,
     SessionSequenceStale,
 )
-from ...raft import ORDERED_LEVEL, EntryKind, NewEntry, RaftCore
+from ...raft import EntryKind, NewEntry, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
@@ -96,10 +95,7 @@ class _Attempt(Proposal):
 
 
 class OrderedCalls(Part):
-    """Numbers calls in a session of this node, and repeats them until each has an outcome.
-
-    Until all members know ordered sessions, it uses one with a window. That gives no order.
-    """
+    """Numbers calls in a session of this node, and repeats them until each has an outcome."""
 
     def __init__(self, node: NodeContext, core: RaftCore, deadlines: Deadlines, proposals: Proposals) -> None:
         super().__init__(node)
@@ -117,7 +113,7 @@ class OrderedCalls(Part):
         self._session = self._last_number = self._acknowledged = 0
         self._highest_ended = 0
         """The highest number of a call that has ended while it was open."""
-        self._is_ordered = self._has_expired = False
+        self._has_expired = False
         self._registration: Proposal | None = None
         self._registration_error: ConsensusError | None = None
         self._first_registration_timeout = min(SILENCE_TIMEOUT, node.config.effective_proposal_timeout)
@@ -149,22 +145,14 @@ class OrderedCalls(Part):
 
     # The session
 
-    def _is_over(self) -> bool:
-        """Return whether the session gets no further calls."""
-        return self._has_expired or (not self._is_ordered and self._members_know_order())
-
-    def _members_know_order(self) -> bool:
-        return self._core.settled_membership.levels.toolkit >= ORDERED_LEVEL
-
     def _has_room(self) -> bool:
-        if not self._session or self._is_over():
+        if not self._session or self._has_expired:
             return False
-        window = ORDERED_WINDOW if self._is_ordered else WINDOW
-        return not self._open or self._last_number + 1 - next(iter(self._open)) < window
+        return not self._open or self._last_number + 1 - next(iter(self._open)) < ORDERED_WINDOW
 
     def _advance(self) -> None:
         """Send the calls that wait, as far as there is a session with room for them."""
-        if self._session and not self._open and self._is_over():
+        if self._session and not self._open and self._has_expired:
             again = [self._unapplied[number] for number in sorted(self._unapplied)]
             for call in again:
                 # The leader runs no call before its predecessor, unless it has refused that one.
@@ -178,11 +166,10 @@ class OrderedCalls(Part):
             self._number(self._waiting.popitem(last=False)[0], self._clock.seconds())
 
     def _register(self) -> None:
-        is_ordered = self._members_know_order()
-        entry = NewEntry(SessionSettings.of(self._config).encode(is_ordered=is_ordered), EntryKind.SESSION)
+        entry = NewEntry(SessionSettings.of(self._config).encode(is_ordered=True), EntryKind.SESSION)
         self._registration = self._submit_own(entry, self._registration_timeout)
         _ = self._registration.addBoth(self._fail_overtaken)
-        _ = self._registration.addCallbacks(self._registered, self._not_registered, (is_ordered,))
+        _ = self._registration.addCallbacks(self._registered, self._not_registered)
 
     def _fail_overtaken(self, registered: object) -> object:
         """Do this before the calls that wait are sent. ``_advance`` cannot, since it must run no callback."""
@@ -198,8 +185,8 @@ class OrderedCalls(Part):
         self._proposals.add(proposal)
         return proposal
 
-    def _registered(self, session: int, is_ordered: bool) -> None:
-        self._session, self._is_ordered, self._last_number, self._acknowledged = session, is_ordered, 0, 0
+    def _registered(self, session: int) -> None:
+        self._session, self._last_number, self._acknowledged = session, 0, 0
         self._registration = self._registration_error = None
         self._has_expired, self._highest_ended = False, 0
         self._registration_timeout = self._first_registration_timeout
@@ -237,8 +224,7 @@ class OrderedCalls(Part):
         entry = NewEntry(payload, kind, self._session if call.number else 0, call.number, frees)
         attempt = call.latest = _Attempt(entry, call.timeout, call.submitted_at, self._proposals.counts)
         attempt.call, attempt.codec, call.attempted_at = call, call.codec, now
-        if self._is_ordered:
-            attempt.previous = previous
+        attempt.previous = previous
         call.attempts.append(attempt)
         self._proposals.add(attempt)
         if attempt.unchecked:  # this node does not lead
@@ -252,10 +238,10 @@ class OrderedCalls(Part):
         if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
             call.unknown = ""  # it is the result, whichever attempt has been applied
             self._fail(call, error)
-        elif isinstance(error, SessionSequenceStale) and self._is_ordered:
+        elif isinstance(error, SessionSequenceStale):
             call.unknown = ""  # a later call has overtaken it, and no attempt ever will be applied
             self._fail(call, call.refusal or OutOfOrder(self._session, call.number))
-        elif isinstance(error, SessionExpired | SessionSequenceStale):
+        elif isinstance(error, SessionExpired):
             self._session_expired(attempt, error)
         else:
             self._refused(attempt, error)
@@ -349,7 +335,7 @@ class OrderedCalls(Part):
             return
         if self._waiting or self._unapplied:
             self._advance()
-        if self._is_ordered and call.number > self._acknowledged + _ACKNOWLEDGE_EVERY:
+        if call.number > self._acknowledged + _ACKNOWLEDGE_EVERY:
             self._acknowledge()
 
     def _acknowledge(self) -> None:

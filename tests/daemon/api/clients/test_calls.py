@@ -16,7 +16,7 @@ from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv._commands import load_result
 
 HEADERS = {"Content-Type": "application/cbor", "X-ZLayer-Application": "kv"}
-COMMAND, QUERY, STALE_QUERY, WAIT = range(4)
+COMMAND, QUERY, STALE_QUERY, WATCH = 0, 1, 2, 4
 
 
 def call(kind: int, request: Any, timeout_ms: int = 5000) -> list[Any]:
@@ -39,7 +39,7 @@ class CallsTests(EtcdCase):
         return self.request("/v1/calls", cbor2.dumps(calls), HEADERS)
 
     def test_wait_is_refused_by_an_application_that_executes_its_calls_itself(self) -> None:
-        self.assertEqual(codes_of(self.batch(call(WAIT, kv.Range(b"a")))), ["invalid_calls"])
+        self.assertEqual(codes_of(self.batch(call(WATCH, kv.Range(b"a")))), ["invalid_calls"])
 
     def test_invalid_batch_is_refused_as_a_whole(self) -> None:
         put = call(COMMAND, kv.Put(b"a"))

@@ -18,7 +18,6 @@ from ...._encoding.calls import (
     ANY_IN_JSON,
     CONTENT_TYPE,
     MAX_REPLY_BYTES,
-    NOT_YET,
     PART,
     RESULT,
     WAIT_HEADER,
@@ -57,7 +56,7 @@ _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
 _HEADERS: Final = header_lines({b"Content-Type": CONTENT_TYPE.encode()})
-_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WAIT: "wait", CallKind.WATCH: "wait"}
+_LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WATCH: "wait"}
 
 CALLS: Final = Policy(
     tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
@@ -211,8 +210,6 @@ class CallsApi:
 
     def _execute(self, group: _Group, position: int, call: Call, timeout: float) -> Any:
         handler, client = group.handler, group.request.principal
-        if call.kind is CallKind.WAIT:
-            return self._live.wait_until_true(handler, group.request, call.data, min(timeout, WAIT_SECONDS))
         if call.kind is CallKind.WATCH:
             encode_error = partial(self._encode_error, group.request)
             return self._live.watch(handler, group.request, call.data, min(timeout, WAIT_SECONDS), encode_error)
@@ -228,7 +225,7 @@ class CallsApi:
             self._admission.leave(RequestKind.DATA, holder)
         if not isinstance(outcome, Failure):
             log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
-            reply = Reply(position, NOT_YET, b"", 0) if data is None else Reply(position, RESULT, data, log_index)
+            reply = Reply(position, RESULT, data, log_index)
             if len(reply.data) > MAX_REPLY_BYTES:
                 reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
         elif replies.has_ended and outcome.check(CancelledError):

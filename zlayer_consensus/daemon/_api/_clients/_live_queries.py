@@ -77,14 +77,6 @@ class LiveQueryCalls:
         self._bytes = Counter[str]()
         self._follows_node = False
 
-    async def wait_until_true(self, handler: object, request: HttpRequest, data: bytes, seconds: float) -> bytes | None:
-        """Serve a client of 0.3.0: return the first true result of a query, or None if there is none in time."""
-        if not isinstance(handler, ApplicationCalls):
-            raise RequestRefused("invalid_calls", "only a query in the application's own encoding can be waited for")
-        with self._admission.slot(RequestKind.WATCH, request.client):
-            waiting = Deferred.fromCoroutine(handler.first_true_result(request.principal, data))
-            return await waiting.addTimeout(seconds, self._clock, _not_yet)
-
     async def watch(
         self, handler: object, request: HttpRequest, data: bytes, seconds: float, encode_error: _EncodeError
     ) -> bytes:

@@ -26,7 +26,7 @@ from ....node import (
     next_checksum,
     open_reply,
 )
-from ....raft import ORDERED_LEVEL, Entry, EntryKind, LogId, Membership
+from ....raft import Entry, EntryKind, LogId
 from ....replicated import PAUSE, TASK, Release, split_changes, task_id
 from ....status import ReleaseStatus
 from ....storage import ApplyContext
@@ -221,9 +221,9 @@ class ClassLedger(Ledger):
         """Note that a node starts with a release that has these migrations."""
         self._runs.setdefault(name, []).append((node_id, migrations))
 
-    def evaluates(self, name: str, release: ReleaseStatus, committed: Membership, voters: frozenset[int]) -> None:
+    def evaluates(self, name: str, release: ReleaseStatus, voters: frozenset[int]) -> None:
         """Check that every voter has run without each non-additive migration that a leader with a draft lacks."""
-        for migration in release.lacks if committed.levels.toolkit >= ORDERED_LEVEL else ():
+        for migration in release.lacks:
             self._counts["rollback of a migration"] += 1
             without = {node_id() for runs in self._runs.values() for node_id, known in runs if migration not in known}
             if voters - without:

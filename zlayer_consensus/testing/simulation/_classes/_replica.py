@@ -101,7 +101,7 @@ class ClassReplica:
         core = self._internals.core
         assert core is not None
         release = self.machine.release(self.machine.records.leading.cluster_id)
-        self._ledger.evaluates(self._name, release, core.committed_membership, core.membership.all_voters)
+        self._ledger.evaluates(self._name, release, core.membership.all_voters)
         return Proxy(draft, {"evaluate_stored": evaluate_stored})
 
     def _due_tasks(self, elapsed_ms: int, running: Mapping[str, str], with_suspected: bool) -> list[ITask]:

@@ -1,0 +1,54 @@
+"""A node takes no part in a cluster that may still have members of 0.3.0. ``tests/released`` has real data of those."""
+
+from __future__ import annotations
+
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
+from zlayer_consensus.errors import ClusterTooOld
+from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.raft import TOOLKIT_LEVEL, _types
+
+
+class OldClusterTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        """Start a cluster at toolkit level 3, whose only member accepts that level."""
+        self.cluster = DiskCluster(self)
+        patches = self.patch(_declaration, "TOOLKIT_LEVEL", 3), self.patch(_types, "_OLDEST_LEVEL", 3)
+        self.leader = self.cluster.bootstrap(1)
+        self.patch(parts(self.leader).readiness, "_check_level", lambda: None)
+        for each in patches:
+            each.restore()
+        self.addCleanup(self.flushLoggedErrors, ClusterTooOld)
+
+    def test_blank_node_does_not_join(self) -> None:
+        node = self.cluster.make(2)
+        self.cluster.error(node.join([self.leader.peer_address]), ClusterTooOld)
+        self.assertEqual(node.cluster_id, b"")
+
+    def test_blank_node_that_the_leader_adds_stops_when_it_has_caught_up(self) -> None:
+        node = self.cluster.make(2)
+        self.cluster.result(self.leader.add_learner(2, node.peer_address))
+        self.assertIsInstance(self.cluster.result(node.when_stopped()), ClusterTooOld)
+
+    def test_node_whose_only_configuration_is_in_its_snapshot_does_not_start(self) -> None:
+        self.cluster.stop(1)
+        former = self.patch(_types, "_OLDEST_LEVEL", 3)
+        node = self.cluster.make(1, hold_feature_levels=True, max_in_snapshot_log_to_keep=0)
+        self.cluster.result(node.propose(["add", "n", 1]))
+        self.cluster.result(node.snapshot())
+        self.cluster.until(lambda: parts(node).core.purged.index > 1)
+        self.cluster.stop(1)
+        former.restore()
+        self.assertRaises(ClusterTooOld, self.cluster.make, 1)
+
+    def test_blank_node_replays_the_old_configurations_of_a_cluster_whose_level_has_risen(self) -> None:
+        self.cluster.power_failure(1)
+        former = self.patch(_types, "_OLDEST_LEVEL", 3)
+        leader = self.cluster.make(1)
+        self.cluster.until(lambda: leader.metrics().cluster_toolkit_level == TOOLKIT_LEVEL)
+        former.restore()
+        node = self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, node.peer_address))
+        self.cluster.run(3)
+        self.assertEqual(self.cluster.result(node.propose(["add", "n", 1])), 1)
