@@ -39,7 +39,13 @@ class KeyValueCalls:
         return self._service.execute_encoded(client, command, session=session, sequence=sequence, timeout=timeout)
 
     def query(
-        self, client: Principal, data: bytes, *, timeout: float, on_part: Callable[[bytes], Awaitable[object]]
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        timeout: float,
+        stale: bool,
+        on_part: Callable[[bytes], Awaitable[object]],
     ) -> Deferred[bytes]:
         """Read a range of this node's state, and return the encoded result with the keys after the last part."""
         request, service = decode_query(data), self._service

@@ -45,6 +45,9 @@ from ._messages import ProbeReply as ProbeReply
 from ._messages import ProbeRequest as ProbeRequest
 from ._messages import ProposeReply as ProposeReply
 from ._messages import ProposeRequest as ProposeRequest
+from ._messages import MAX_PROPOSAL_BYTES as MAX_PROPOSAL_BYTES
+from ._messages import QueryReply as QueryReply
+from ._messages import QueryRequest as QueryRequest
 from ._messages import SnapshotChunk as SnapshotChunk
 from ._messages import SnapshotChunkReply as SnapshotChunkReply
 from ._messages import StatusReply as StatusReply

@@ -83,6 +83,14 @@ _ENDPOINTS = (
         reply_limit=messages.MAX_EVENTS * (4 * 1024 + 32) + messages.MAX_STATUS_BYTES + _SMALL,
     ),
     Endpoint("probe", "probe", messages.ProbeRequest, messages.ProbeReply),
+    Endpoint(
+        "query",
+        "query",
+        messages.QueryRequest,
+        messages.QueryReply,
+        request_limit=messages.MAX_PROPOSAL_BYTES + _SMALL,
+        reply_limit=messages.MAX_OUTCOME_BYTES + _SMALL,
+    ),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

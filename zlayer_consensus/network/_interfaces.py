@@ -27,6 +27,8 @@ from ._messages import (
     ProbeRequest,
     ProposeReply,
     ProposeRequest,
+    QueryReply,
+    QueryRequest,
     SnapshotChunk,
     SnapshotChunkReply,
     StatusReply,
@@ -42,10 +44,19 @@ RpcRequest = (
     | DigestRequest
     | StatusRequest
     | ProbeRequest
+    | QueryRequest
 )
 """Any request between nodes. Requests and replies are immutable."""
 RpcReply = (
-    Reply | SnapshotChunkReply | ProposeReply | OperateReply | IdentifyReply | DigestReply | StatusReply | ProbeReply
+    Reply
+    | SnapshotChunkReply
+    | ProposeReply
+    | OperateReply
+    | IdentifyReply
+    | DigestReply
+    | StatusReply
+    | ProbeReply
+    | QueryReply
 )
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]

@@ -16,6 +16,7 @@ from ..errors import ConsensusError, DomainError
 from ..raft import Role
 from ._execution._queries import QueryCall
 from ._parts import Parts
+from ._reads._read_index import MayRun
 from ._runtime import Runtime
 
 
@@ -34,18 +35,33 @@ class ReadCalls:
         forward: bool | None,
         encoded: bool,
         reads: ReadSet | None = None,
+        has_read_index: bool = False,
     ) -> Deferred[Any]:
-        """Answer a query; see :class:`QueryCall` for ``encoded`` and ``reads``."""
+        """Answer a query; see :class:`QueryCall` for ``encoded`` and ``reads``.
+
+        :param has_read_index: whether the caller has waited for one already.
+        """
         self._lifecycle.check_thread()
         seconds = timeout or self._node.config.effective_proposal_timeout
         try:
             check_timeout(timeout)
-            processor = self._running().processor
-            call = QueryCall(self._types, query, self._clock, seconds, encoded, reads)
+            parts = self._running()
+            call = QueryCall(
+                self._types,
+                query,
+                self._clock,
+                seconds,
+                encoded,
+                reads,
+                is_current=not stale,
+                may_forward=forward is not False,
+            )
         except (TypeError, ValueError, ConsensusError) as error:
             return fail(error)
+        may_run = parts.processor.release.may_read if stale else parts.processor.release.may_answer_current
         # The result of a read cannot be a Deferred.
-        return self._submit(lambda: [processor.answer(call)], timeout, stale, forward).addCallback(itemgetter(0))
+        read = self._submit(lambda: [parts.queries.answer(call)], timeout, stale or has_read_index, forward, may_run)
+        return read.addCallback(itemgetter(0))
 
     def read(
         self, function: Callable[[Any], Any] | None, timeout: float | None, stale: bool, forward: bool | None
@@ -55,17 +71,24 @@ class ReadCalls:
         return self._submit(action, timeout, stale, forward)
 
     def _submit(
-        self, action: Callable[[], Any] | None, timeout: float | None, stale: bool, forward: bool | None
+        self,
+        action: Callable[[], Any] | None,
+        timeout: float | None,
+        stale: bool,
+        forward: bool | None,
+        may_run: MayRun | None = None,
     ) -> Deferred[Any]:
         try:
             parts = self._running()
             if timeout is not None:
                 check_timeout(timeout)
             if stale:
-                return parts.reads.submit_stale(action, timeout)
+                return parts.reads.submit_stale(action, timeout, may_run or parts.processor.release.may_read)
             if forward is False and parts.core.role is not Role.LEADER:
                 raise parts.book.not_leader()
-            return parts.reads.submit(action, timeout, forward is not False)
+            return parts.reads.submit(
+                action, timeout, forward is not False, may_run or parts.processor.release.may_read_current
+            )
         except (ConsensusError, ValueError) as error:
             return fail(error)
 
@@ -98,4 +121,4 @@ class ReadCalls:
         return parts.live.wait(key, self._types.method_of(query), partial(self._evaluate, query), known, is_remote)
 
     def _evaluate(self, query: Query[Any], reads: ReadSet) -> Deferred[bytes]:
-        return self.ask(query, None, stale=True, forward=None, encoded=True, reads=reads)
+        return self.ask(query, None, stale=False, forward=None, encoded=True, reads=reads, has_read_index=True)

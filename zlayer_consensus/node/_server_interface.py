@@ -152,12 +152,12 @@ class ServerInterface:
 
     # For the daemon alone.
 
-    def query_encoded(self, query: Query[Any], timeout: float) -> Deferred[bytes]:
-        """Like :meth:`ConsensusNode.query` on this node's own state, but the result stays encoded.
+    def query_encoded(self, query: Query[Any], timeout: float, stale: bool) -> Deferred[bytes]:
+        """Like :meth:`ConsensusNode.query`, but the caller has waited for a read index, and the result stays encoded.
 
         :meta private:
         """
-        return self._reads.ask(query, timeout, stale=True, forward=None, encoded=True)
+        return self._reads.ask(query, timeout, stale, forward=None, encoded=True, has_read_index=True)
 
     def next_encoded(self, query: Query[Any], key: Hashable, known: bytes) -> Deferred[LiveResult]:
         """Wait until a client's query has a result in this node's own state whose digest is not ``known``.

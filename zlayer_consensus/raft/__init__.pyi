@@ -52,6 +52,7 @@ from ._types import Entry as Entry
 from ._types import ENTRY_OVERHEAD as ENTRY_OVERHEAD
 from ._types import EntryKind as EntryKind
 from ._types import FeatureLevels as FeatureLevels
+from ._types import FORWARDED_QUERIES_LEVEL as FORWARDED_QUERIES_LEVEL
 from ._types import FIRST_LEVELS as FIRST_LEVELS
 from ._types import HardState as HardState
 from ._types import Incarnation as Incarnation

@@ -22,6 +22,7 @@ from ._methods import DEFAULT_CONCURRENCY, Task
 from ._records import (
     LEADING,
     MIGRATION,
+    MIGRATIONS,
     RELEASE,
     SCHEDULE,
     TASK,
@@ -54,6 +55,8 @@ class ClassMachine(ABC):
         self.records = Records()
         self._release: tuple[object, bytes, ReleaseStatus] | None = None
         """The latest result of :meth:`release`, after what it depends on."""
+        self._takeover: tuple[object, tuple[str, ...]] = None, ()
+        """The records about releases before the latest takeover, and the migrations that this one lacks after it."""
         self._written: set[int] | None = None
         """Where writes are reported; None while nobody watches."""
         self.use_threads(lambda _name: InlineExecutor())
@@ -136,6 +139,8 @@ class ClassMachine(ABC):
             records += of_records
             if of_data:
                 changes.append(of_data)
+        if records and (migrations := dict(records).get(MIGRATIONS)):
+            self._takeover = self.records.releases, self._code.lacks({MIGRATIONS: migrations})
         applying = self._apply(changes, records)
         return self._update(records) if applying is None else applying.addCallback(lambda _: self._update(records))
 
@@ -162,8 +167,10 @@ class ClassMachine(ABC):
         known = self.records.releases
         if self._release is None or self._release[0] is not known or self._release[1] != cluster_id:
             self._release = known, cluster_id, self._compare(known, cluster_id)
-        obstacle = self._obstacle()
-        return replace(self._release[2], unfit=obstacle) if obstacle else self._release[2]
+        status, obstacle = self._release[2], self._obstacle()
+        if self._takeover[0] is known:  # a query can see the migrated data before the records have changed
+            status = replace(status, lacks=status.lacks or self._takeover[1])
+        return replace(status, unfit=obstacle) if obstacle else status
 
     def _compare(self, known: Mapping[bytes, bytes], cluster_id: bytes) -> ReleaseStatus:
         status = self._code.status(self.records, cluster_id)

@@ -65,10 +65,14 @@ class Release:
             failure=failure,
             failed_method=method,
             failure_text=text,
-            lacks=tuple(name for name, is_additive in lacked.items() if not is_additive),
+            lacks=self.lacks(known),
             is_stale=is_stale,
             adds=self._additions(known) if is_stale else (),
         )
+
+    def lacks(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
+        """Return the non-additive migrations of the leading release that this one lacks."""
+        return tuple(name for name, is_additive in self._lacked(known).items() if not is_additive)
 
     def _lacked(self, known: Mapping[bytes, bytes]) -> dict[str, bool]:
         """Return the migrations of the leading release that this one lacks, and whether each is additive."""

@@ -289,7 +289,8 @@ class DeployTests(ReleaseTestCase):
         new = self.deploy(self.other, Renamed)
         self.assertEqual((self.propose(Renamed.buyers(), new), MIGRATED), (["anna"], ["buyer"]))
         self.assertTrue(self.leader.metrics().ready)
-        self.cluster.error(self.leader.query(First.count()), zc.CallFailed)
+        self.assertEqual(self.query(First.count(), self.leader), 1)
+        self.cluster.error(self.leader.query(First.count(), stale=True), zc.CallFailed)
 
     def test_failing_migration_changes_nothing_halts_the_rollout_and_is_not_tried_again(self) -> None:
         broken = self.restart(self.one, Broken)

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from ...tls import PeerTls
 
 
-_LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0}
+_LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0, "query": 64}
 """The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""
 
 _MAX_PEERS = 1024

@@ -18,6 +18,7 @@ from .._base._context import NodeContext
 from .._execution._processor import CommandProcessor, Outcome
 from .._execution._proposal import Proposal
 from .._execution._queries import QueryCall
+from .._execution._replies import call_failed
 from .._execution._runner import time_limit_error
 from .._execution._timers import Timers
 from .._processor_parts import ProcessorParts
@@ -125,6 +126,8 @@ class EvaluatingProcessor(CommandProcessor):
     ) -> BaseException | None:
         """Count the outcome of a query whose method has run; return the error for its caller."""
         query: Any = call.query
+        if error is not None and call.is_current and self.release.is_superseded and not isinstance(error, DomainError):
+            return call_failed(error)  # no caller gets it, since the leader is asked instead
         self.release.probation.count(query.name, error)
         if error is None or isinstance(error, DomainError):
             return error

@@ -119,6 +119,16 @@ class Releases(Part, OwnRelease):
             raise MemberUnfit(self._me.node_id, own.unfit)
         return own.may_read
 
+    def may_read_current(self) -> bool:
+        """Return whether a function may read the state, and finds the latest writes in the fields that it knows."""
+        return self.may_read() and not self._own().lacks
+
+    @property
+    def is_superseded(self) -> bool:
+        """Whether this release lacks a non-additive migration of the leading one, or has failed and does not lead."""
+        own = self._own()
+        return bool(own.lacks or (own.failure and own.number != own.leading))
+
     def why_not_ready(self) -> str:
         """Return why the methods of this member's release do not all work yet, or nothing. Anybody may read it."""
         own = self._own()

@@ -51,9 +51,22 @@ class OwnRelease:
         """Whether the commands are run by the code that this member has."""
         return True
 
+    @property
+    def is_superseded(self) -> bool:
+        """Whether queries that have to be current go to the leader, because this member's code is unsuitable."""
+        return False
+
     def may_read(self) -> bool:
         """Return whether code of the application may read the state now. Raise ``MemberUnfit`` if it never may."""
         return True
+
+    def may_read_current(self) -> bool:
+        """Like :meth:`may_read`, for a function that has to see every acknowledged write."""
+        return True
+
+    def may_answer_current(self) -> bool:
+        """Like :meth:`may_read`, for a query that has to see every acknowledged write. It may then be forwarded."""
+        return self.may_read() or self.is_superseded
 
     def why_not_ready(self) -> str:
         """Return why the application does not work at this node yet, or an empty string. Anybody may read it."""

@@ -18,6 +18,8 @@ class QueryCall:
     :param timeout: seconds from now, for the read and for a result that comes later.
     :param encoded: whether the caller wants the encoded result, and not a copy.
     :param reads: for a live query; see :meth:`CommandProcessor.report_writes`.
+    :param is_current: whether its result has to include every acknowledged write.
+    :param may_forward: whether another member may answer it.
     :raises TypeError: if ``query`` is not a query whose result can be converted.
     """
 
@@ -29,12 +31,17 @@ class QueryCall:
         timeout: float,
         encoded: bool,
         reads: ReadSet | None,
+        *,
+        is_current: bool,
+        may_forward: bool,
     ) -> None:
         self.query = query if encoded else types.own_query(query)
         self.timeout = timeout
         self.deadline = clock.seconds() + timeout
         self.encoded = encoded
         self.reads = reads
+        self.is_current = is_current
+        self.may_forward = may_forward
         self._types, self._clock = types, clock
         self._codec = types.result_codec(self.query)
 

@@ -33,6 +33,8 @@ _SLOW_SECONDS: Final = 0.01
 _SLOW_SHARE, _RECENT_EVALUATIONS = 0.3, 8
 """If such a share of about so many evaluations of a method were slow, its other queries are expected to be slow."""
 _AGAIN_SECONDS: Final = 0.25
+_FORWARD_SECONDS: Final = 0.05
+"""The pause before an evaluation that is forwarded. It limits the load on the leader."""
 _IDLE_SECONDS: Final = 5.0
 """A query without callers is kept for up to twice as long, because they usually return for the next result."""
 _KEPT_BYTES: Final = 64
@@ -239,7 +241,9 @@ class LiveQueries(Part):
 
     def _enqueue(self, query: _Query, queue: _Queue) -> None:
         if query.waiters and query not in self._meanwhile:
-            queue.due[query] = None
+            # Any write wakes a forwarded query, and its time is that of the network, so all would be throttled.
+            is_forwarded = queue is self._throttled and self._release.is_superseded
+            (self._useful if is_forwarded else queue).due[query] = None
 
     def _start(self) -> None:
         if self._lifecycle.running and self._state.readable:
@@ -293,9 +297,13 @@ class LiveQueries(Part):
             return
         self._meanwhile[query], outcome = set(), None
         try:
-            waiters, outcome = await self._evaluate(query)
+            if self._release.is_superseded:
+                await self._redirect_clients(query)
+                if query.waiters:
+                    await self._lifecycle.sleep(_FORWARD_SECONDS)
+            waiters, outcome = await self._evaluate(query) if query.waiters else ([], None)
             if not self._release.is_leading:
-                await self._deliver([each for each in query.waiters if each.is_remote], Failure(self._not_leader()))
+                await self._redirect_clients(query)
             if outcome is not None:
                 await self._deliver(waiters, outcome)
         finally:
@@ -304,6 +312,9 @@ class LiveQueries(Part):
                 is_new = outcome is not None and not all(each.known for each in query.waiters)  # not after a timeout
                 self._enqueue(query, self._new if is_new else query.queue)
                 self._start()
+
+    async def _redirect_clients(self, query: _Query) -> None:
+        await self._deliver([each for each in query.waiters if each.is_remote], Failure(self._not_leader()))
 
     async def _evaluate(self, query: _Query) -> tuple[list[_Waiter], LiveResult | Failure | None]:
         """Return whom the outcome is for, and that. Who comes during an evaluation may need a later state."""
@@ -317,7 +328,7 @@ class LiveQueries(Part):
         except CancelledError:  # its callers have left
             self._lifecycle.check_running()
             return [], None
-        except (DeadlineExceeded, Overloaded) as error:  # the callers have a limit of their own, or none
+        except (DeadlineExceeded, Overloaded, NotLeader) as error:  # the callers have a limit of their own, or none
             text = "node {node} has not evaluated a live query of {method}, and tries again: {reason}"
             self._timeouts.log(text, node=self._me.node_id, method=query.method, reason=str(error))
             query.queue = self._throttled

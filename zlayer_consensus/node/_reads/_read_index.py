@@ -22,6 +22,8 @@ from .._state._space import Space
 from .._writes._applier import Applier
 
 T = TypeVar("T")
+MayRun = Callable[[], bool]
+"""Returns whether the action of a read may run now: ``may_read`` of the release, or one of its variants."""
 
 _AGAIN_SECONDS = 0.05
 """How long a read waits before it tries again to find a leader."""
@@ -31,6 +33,7 @@ class Read(Deferred[Any]):
     """A read whose result a caller waits for. Cancelling it ends the wait."""
 
     action: Callable[[], Any] | None
+    may_run: MayRun
     forward: bool
     deadline: float
     timeout: float
@@ -78,40 +81,44 @@ class ReadQueue(Part):
         """Reads that have their index applied, and wait until the application may read."""
         self._held_timer = Timer(node.clock, self._release_held)
 
-    def submit(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
+    def submit(
+        self, action: Callable[[], Any] | None, timeout: float | None, forward: bool, may_run: MayRun = bool
+    ) -> Read:
         """Add a read. The caller has checked the timeout.
 
         :param action: reads the state, and returns the result. With None, that is the read index.
+        :param may_run: an action needs it.
         :raises ConsensusError: if the read is refused at once.
         """
-        read = self._begin(action, timeout, forward)
+        read = self._begin(action, timeout, forward, may_run)
         if not self._gathered:
             self._clock.callLater(0, self._flush)
         self._gathered.append(read)
         return read
 
-    def submit_stale(self, action: Callable[[], Any] | None, timeout: float | None) -> Deferred[Any]:
+    def submit_stale(self, action: Callable[[], Any] | None, timeout: float | None, may_run: MayRun) -> Deferred[Any]:
         """Read this node's state without a read index: at once, unless the state is being replaced or checked.
 
         :raises ConsensusError: if the read is refused at once.
         """
         if self._state.readable and action is None:
             return succeed(self._state.index)
-        if self._state.readable and action is not None and self._processor.release.may_read():
+        if self._state.readable and action is not None and may_run():
             return execute(action)
-        read = self._begin(action, timeout, False)
+        read = self._begin(action, timeout, False, may_run)
         token: Deferred[int] = Deferred()
         self._waiting[token] = [read]
         self._await(0, token)
         return read
 
-    def _begin(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool) -> Read:
+    def _begin(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool, may_run: MayRun) -> Read:
         config = self._config
         if self.count >= config.max_pending_reads:
             raise Overloaded("reads", config.max_pending_reads)
         self.count += 1
         read = Read()
         read.action = action
+        read.may_run = may_run
         read.forward = forward
         read.timeout = config.effective_proposal_timeout if timeout is None else timeout
         read.deadline = self._clock.seconds() + read.timeout
@@ -176,13 +183,15 @@ class ReadQueue(Part):
     def _without_held(self, batch: list[Read]) -> list[Read]:
         """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
         try:
-            if self._processor.release.may_read():
-                return batch
-            self._held += [read for read in batch if read.action is not None]
-            self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+            closed = [each for each in {read.may_run for read in batch if read.action} if not each()]
         except MemberUnfit as error:
-            self._refuse([read for read in batch if read.action is not None], error)
-        return [read for read in batch if read.action is None]
+            self._refuse([read for read in batch if read.action], error)
+            return [read for read in batch if not read.action]
+        if not closed:
+            return batch
+        self._held += [read for read in batch if read.action and read.may_run in closed]
+        self._held_timer.start_by(self._clock.seconds() + _AGAIN_SECONDS)
+        return [read for read in batch if not (read.action and read.may_run in closed)]
 
     def _release_held(self) -> None:
         held, self._held = self._held, []

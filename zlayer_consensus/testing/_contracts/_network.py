@@ -47,6 +47,8 @@ from ...network import (
     ProbeRequest,
     ProposeReply,
     ProposeRequest,
+    QueryReply,
+    QueryRequest,
     RpcReply,
     RpcRequest,
     SnapshotChunk,
@@ -99,6 +101,7 @@ REQUESTS: dict[str, Any] = {
     "digest": DigestRequest(),
     "status": StatusRequest(1_700_000_000_000),
     "probe": ProbeRequest(),
+    "query": QueryRequest(b"query", 12, 5000),
 }
 """An example of each request, by the name of its RPC."""
 
@@ -114,6 +117,7 @@ REPLIES: dict[str, Any] = {
     "identify": IdentifyReply(2, b"2" * 16, b"c" * 16, b"m", b"ms", 1, "b", "b:7001", ""),
     "digest": DigestReply("store 1", (DigestAt(64, b"d" * 16), DigestAt(70, b"")), 71),
     "probe": ProbeReply(True),
+    "query": QueryReply("", b"result", 13),
     "status": StatusReply(
         status=b'{"id":2,"role":"leader","term":5}',
         events=(Event(1_700_000_000_001, "info", "node 2 is leader in term 5"),),

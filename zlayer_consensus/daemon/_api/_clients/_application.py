@@ -92,12 +92,14 @@ class ApplicationCalls:
         except Exception as error:  # a faulty check must not let the command pass
             raise self._check_failed(client, command, Failure()) from error
 
-    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> Deferred[bytes]:
+    def query(
+        self, client: Principal, data: bytes, *, timeout: float, stale: bool = False, on_part: object = None
+    ) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
         end = self._node.clock.seconds() + timeout
         decode = partial(self._decode, self._types.client_query_codec, data, "query")
         converting = self._convert(client, Right.READ, decode, data, timeout)
-        return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end)))
+        return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
     def next_result(self, client: Principal, data: bytes, known: bytes) -> Deferred[LiveResult]:
         """Wait until an encoded query has a result in this node's state whose digest is not ``known``."""

@@ -77,9 +77,12 @@ class CallHandler(Protocol):
     ) -> Awaitable[Applied[bytes]]:
         """Execute a command. A ``DomainError`` other than ``CommandRefused`` must be its result."""
 
-    def query(self, client: Principal, data: bytes, *, timeout: float, on_part: OnPart) -> Awaitable[bytes]:
+    def query(
+        self, client: Principal, data: bytes, *, timeout: float, stale: bool, on_part: OnPart
+    ) -> Awaitable[bytes]:
         """Execute a query on this node's state, which is as recent as the client has asked for.
 
+        :param stale: whether the client accepts an old result.
         :param on_part: sends a part of a large result in advance.
         """
 
@@ -216,7 +219,9 @@ class CallsApi:
         if call.kind is CallKind.COMMAND:
             return handler.propose(client, call.data, session=call.session, sequence=call.sequence, timeout=timeout)
         on_part = partial(self._send_part, client, group.replies, position)
-        return handler.query(client, call.data, timeout=timeout, on_part=on_part)
+        return handler.query(
+            client, call.data, timeout=timeout, stale=call.kind is CallKind.STALE_QUERY, on_part=on_part
+        )
 
     def _ended(self, outcome: Any, group: _Group, position: int, has_slot: bool = True) -> None:
         """Return the slot of a call, count it, and add its reply."""

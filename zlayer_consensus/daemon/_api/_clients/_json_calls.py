@@ -43,7 +43,7 @@ class JsonCalls:
             need(client, Right.READ, "send queries")
             if not given.stale:
                 await self._node.ensure_linearizable(**given.keywords)
-            result = await self.query(client, data, timeout=max(0.001, end - self._node.clock.seconds()))
+            result = await self.query(client, data, timeout=self._calls.left(end), stale=given.stale)
         else:
             options: dict[str, Any] = {"session": 0, "sequence": 0} | write_options(request.head)
             options["timeout"] = options.get("timeout") or self._timeout
@@ -71,11 +71,13 @@ class JsonCalls:
         except Exception as error:  # any other error would tell the client that the command was not applied
             raise ResultUnavailable(index, describe(error)) from error
 
-    async def query(self, client: Principal, data: bytes, *, timeout: float, on_part: object = None) -> bytes:
+    async def query(
+        self, client: Principal, data: bytes, *, timeout: float, stale: bool, on_part: object = None
+    ) -> bytes:
         """See :meth:`CallHandler.query`."""
         end = self._node.clock.seconds() + timeout
         query, data = await self._convert(client, data, timeout, is_query=True)
-        result = await self._calls.query(client, data, timeout=self._calls.left(end))
+        result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale)
         return await self._as_json(self._types.result_codec(query, large=True), result)
 
     async def next_result(self, client: Principal, data: bytes, known: bytes) -> LiveResult:

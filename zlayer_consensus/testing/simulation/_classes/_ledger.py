@@ -51,11 +51,12 @@ _NAMES: dict[int, str] = {
 class Reading(NamedTuple):
     """The circumstances of a read. A query runs in a thread, so it is not known exactly which state it has seen.
 
-    :param version: the release that has answered.
+    :param version: the release that was asked. It may have had the leading one answer.
     :param read: the query in the classes of that release, or the function for ``read_state``.
     :param first: what the node had applied when the read began.
-    :param last: what it knew to be committed when the read ended.
+    :param last: what was committed when the read ended.
     :param after: so many reads had ended before it began, and it must not see an older state than any of them.
+    :param is_current: whether it has to see every acknowledged write.
     """
 
     version: Version
@@ -63,6 +64,7 @@ class Reading(NamedTuple):
     first: int
     last: int
     after: int
+    is_current: bool
 
 
 def is_timeout(error: BaseException | None) -> bool:
@@ -246,6 +248,11 @@ class ClassLedger(Ledger):
 
     # The clients
 
+    @property
+    def committed_index(self) -> int:
+        """The highest index that any node has applied, or has begun to apply."""
+        return self._read_upto
+
     def has_read(self, floor: int, index: Any, read: Any, result: Any) -> None:
         """See :meth:`Ledger.has_read`. The index is a :class:`Reading`."""
         self._check_failure(short(read), result)
@@ -268,7 +275,7 @@ class ClassLedger(Ledger):
                     if model is not None and (wrong := model(logged, leading)):
                         raise self._checker.violated("model", f"{short(logged)}: {wrong}")
             for (reading, result), found in zip(self.readings, matches, strict=True):
-                if reading.first <= index <= reading.last and _shows(machines.get(reading.version), reading, result):
+                if reading.first <= index <= reading.last and _shows(machines, reading, result):
                     found.append(index)
         self._check_reads(matches)
 
@@ -308,15 +315,27 @@ def _leads(machine: Any) -> bool:
     return bool(release.number == release.leading)
 
 
-def _shows(machine: Any, reading: Reading, result: Any) -> bool:
-    """Return whether the release of a read may read a machine's state, and then gets this result."""
-    if machine is None or not _release_of(machine).may_read:
+def _shows(machines: dict[Version, Any], reading: Reading, result: Any) -> bool:
+    """Return whether a release that may answer a read in the machines' state gets this result."""
+    if (machine := machines.get(reading.version)) is not None:
+        own = _release_of(machine)
+        if own.may_read and not (own.lacks and reading.is_current) and _gives(machine, reading, result):
+            return True
+    if not (reading.is_current and isinstance(reading.read, Query)):
         return False
-    read = reading.read
+    return any(_leads(each) and _gives(each, reading, result) for each in machines.values())
+
+
+def _gives(machine: Any, reading: Reading, result: Any) -> bool:
+    def run(query: Any) -> Any:
+        answer, convert = machine.answer(query), theirs.result_codec(query).copy
+        return answer.run(convert) if isinstance(answer, PausingQuery) else result_now(answer.start(convert))
+
+    own: Any = reading.version.types
+    read, theirs = reading.read, machine.definition.types
     try:
         if isinstance(read, Query):
-            answer, convert = machine.answer(read), reading.version.types.result_codec(read).copy
-            expected = answer.run(convert) if isinstance(answer, PausingQuery) else result_now(answer.start(convert))
+            expected = run(read) if own is theirs else own.call_other(theirs, read, run)
         else:
             expected = machine.read(read)
     except DomainError as error:

@@ -171,7 +171,8 @@ class ClassReplica:
                 if not result.check(DomainError, CallFailed) or is_timeout(result.value):
                     return result
                 result = result.value
-            return Reading(self._version, own, first, self._reach(), after), result
+            last = max(self._reach(), 0 if stale else self._ledger.committed_index)  # the leader may have answered
+            return Reading(self._version, own, first, last, after, not stale), result
 
         if not isinstance(read, Query):
             own = read

@@ -1,0 +1,232 @@
+"""Lets the leader answer the queries of a member whose own release would give wrong results."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import ceil
+from typing import Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred, execute, maybeDeferred
+from twisted.python.failure import Failure
+
+from ..._encoding.method_calls import OWN_PREFIX
+from ..._read_sets import ANY_WRITE
+from ...errors import (
+    CallFailed,
+    ConsensusError,
+    ConversionError,
+    DeadlineExceeded,
+    DomainError,
+    NodeStopped,
+    NotLeader,
+    Overloaded,
+    UnknownCall,
+    for_python,
+)
+from ...network import (
+    MAX_OUTCOME_BYTES,
+    MAX_PROPOSAL_BYTES,
+    QueryReply,
+    QueryRequest,
+    decode_forwarded_error,
+    encode_forwarded_error,
+)
+from ...raft import FORWARDED_QUERIES_LEVEL, RaftCore
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._base._deadlines import Deadlines
+from .._base._lifecycle import end_all
+from .._execution._large_calls import LargeCalls
+from .._execution._processor import CommandProcessor
+from .._execution._queries import QueryCall
+from .._members._peers import Peers
+from .._state._applied import AppliedState
+
+_WINDOW: Final = 64
+"""So many queries are under way at a time. Over HTTP, each takes a connection."""
+_AGAIN_SECONDS: Final = 0.05
+_LARGE_BYTES: Final = 4 << 10
+"""A larger query or result is decoded in a thread."""
+_FINAL_ERRORS: Final = (DomainError, UnknownCall, ConversionError, Overloaded, DeadlineExceeded)
+"""After any other error, a query is sent again."""
+
+
+class _Waiting(Deferred[Any]):
+    """A query whose result a caller waits for. Cancelling it ends the wait.
+
+    :param index: the state from which it is answered has to include this entry.
+    """
+
+    def __init__(self, call: QueryCall, data: bytes, index: int) -> None:
+        super().__init__()
+        self.call, self.data, self.index, self.deadline = call, data, index, call.deadline
+
+    def expire(self) -> None:
+        """Fail, because the deadline has passed."""
+        self.errback(DeadlineExceeded("the query at the leading release", self.call.timeout))
+
+    def end(self, outcome: object) -> None:
+        """Fire with a result or a ``Failure``, unless the wait is over."""
+        if not self.called:
+            self.callback(outcome)
+
+
+class ForwardedQueries(Part):
+    """Both ends: the member that forwards queries, and the leader that serves them."""
+
+    def __init__(
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        state: AppliedState,
+        peers: Peers,
+        deadlines: Deadlines,
+        large_calls: LargeCalls,
+        processor: CommandProcessor,
+        when_applied: Callable[[int], Deferred[int]],
+        not_leader: Callable[[], NotLeader],
+    ) -> None:
+        super().__init__(node)
+        self._core, self._state, self._peers, self._deadlines = core, state, peers, deadlines
+        self._large_calls, self._processor, self._release = large_calls, processor, processor.release
+        self._when_applied, self._not_leader = when_applied, not_leader
+        self._types = node.declaration.types
+        self._timer = Timer(node.clock, self._next)
+        self._queue: deque[_Waiting] = deque()
+        self._sent: dict[_Waiting, tuple[int, Deferred[Any]]] = {}
+        """For each query that is under way, the member that has it, and the RPC."""
+        self._paused_until = 0.0
+
+    def answer(self, call: QueryCall) -> Deferred[Any]:
+        """Answer a query whose read index is applied: here, or else at the leader."""
+        if self._release.is_superseded and self._is_affected(call):
+            return self._forward(call)
+        return self._processor.answer(call).addBoth(self._answered, call)
+
+    def _answered(self, outcome: object, call: QueryCall) -> object:
+        """Drop the outcome if the query may have read the data of a migration, which was applied while it waited."""
+        has_ended = isinstance(outcome, Failure) and outcome.check(CancelledError, DeadlineExceeded, NodeStopped)
+        if self._release.is_superseded and self._is_affected(call) and not has_ended:
+            return self._forward(call)
+        return outcome
+
+    def _is_affected(self, call: QueryCall) -> bool:
+        """The toolkit's own queries work with any data, and an operator may need them just when a deploy has failed."""
+        return call.is_current and not self._types.method_of(call.query).startswith(OWN_PREFIX)
+
+    # The member that forwards
+
+    def _forward(self, call: QueryCall) -> Deferred[Any]:
+        if not call.may_forward or (call.encoded and not self._is_enabled()):  # a client can ask the leader itself
+            raise self._not_leader()
+        if len(self._queue) >= self._config.max_pending_reads:
+            raise Overloaded("queries for the leading release", self._config.max_pending_reads)
+        data = _at_most(MAX_PROPOSAL_BYTES, "query", self._types.encode_query(call.query))
+        waiting = _Waiting(call, data, self._state.index)
+        self._deadlines.add(waiting, in_order=False)
+        self._queue.append(waiting)
+        self._timer.start_by(self._clock.seconds())
+        return waiting
+
+    def _is_enabled(self) -> bool:
+        return self._core.settled_membership.levels.toolkit >= FORWARDED_QUERIES_LEVEL
+
+    def _next(self) -> None:
+        """Start the queries that can start. While any is left, check regularly who leads, and with which release."""
+        leader, now = self._core.leader_id, self._clock.seconds()
+        for target, rpc in list(self._sent.values()):
+            if leader not in (None, target):  # the former leader may never reply
+                rpc.cancel()
+        while self._queue and len(self._sent) < _WINDOW and now >= self._paused_until:
+            if (waiting := self._queue.popleft()).called:
+                continue
+            if self._can_answer():
+                _ = maybeDeferred(self.answer, waiting.call).addBoth(waiting.end)
+            elif leader is None or leader == self._me.node_id or not self._is_enabled():
+                self._queue.appendleft(waiting)
+                self._paused_until = now + _AGAIN_SECONDS
+            elif now - self._paused_until > waiting.call.timeout / 2 > waiting.deadline - now and self._sent:
+                # In a flood, each query would otherwise get its turn just before its deadline.
+                waiting.errback(Overloaded("queries for the leading release", _WINDOW))
+            else:
+                self._send(waiting, leader)
+        if self._queue or self._sent:
+            self._timer.start_by(now + _AGAIN_SECONDS)
+
+    def _can_answer(self) -> bool:
+        return self._state.readable and self._release.is_leading and not self._release.is_superseded
+
+    def _send(self, waiting: _Waiting, leader: int) -> None:
+        seconds = min(max(0.001, waiting.deadline - self._clock.seconds()), waiting.call.timeout)
+        request = QueryRequest(waiting.data, waiting.index, ceil(seconds * 1000))
+        rpc = self._peers.call(leader, request, seconds + self._config.control_timeout)
+        self._sent[waiting] = leader, rpc
+        _ = rpc.addBoth(self._replied, waiting)
+
+    def _replied(self, reply: Any, waiting: _Waiting) -> None:
+        del self._sent[waiting]
+        self._timer.start_by(self._clock.seconds())
+        if waiting.called:
+            return
+        if isinstance(reply, Failure) or reply.error == NotLeader.code:
+            self._queue.appendleft(waiting)
+            self._paused_until = self._clock.seconds() + _AGAIN_SECONDS
+        else:
+            _ = Deferred.fromCoroutine(self._result(waiting.call, reply)).addBoth(waiting.end)
+
+    async def _result(self, call: QueryCall, reply: QueryReply) -> object:
+        if reply.error:
+            error = for_python(decode_forwarded_error(reply.error, reply.payload))
+            raise self._types.own_refusal(error) if isinstance(error, DomainError) and not call.encoded else error
+        if call.reads is not None:
+            call.reads.add(ANY_WRITE)
+            await self._when_applied(reply.index)  # or the next result of this live query could be an older one
+        if call.encoded:
+            return reply.payload
+        return await self._decode(self._types.result_codec(call.query, large=True).decode, reply.payload, call.timeout)
+
+    def _decode(self, decode: Callable[[bytes], Any], data: bytes, timeout: float) -> Deferred[Any]:
+        if len(data) > _LARGE_BYTES:
+            return self._large_calls.run(partial(decode, data), len(data), timeout)
+        return execute(decode, data)
+
+    def stop(self) -> None:
+        """Fail all queries with ``NodeStopped``."""
+        end_all([*self._sent, *self._queue], Failure(NodeStopped(self._lifecycle.cause)))
+
+    # The leader
+
+    async def serve(self, request: QueryRequest) -> QueryReply:
+        """Answer the query of another member. It is never forwarded again."""
+        error: ConsensusError
+        try:
+            result = _at_most(MAX_OUTCOME_BYTES, "result", await self._run(request))
+            return QueryReply("", result, self._core.commit_index)
+        except CallFailed as failed:
+            error = DomainError(failed.code, str(failed), failed.attributes())
+        except ConsensusError as other:
+            error = other if isinstance(other, _FINAL_ERRORS) else NotLeader()
+        return QueryReply(*encode_forwarded_error(error), 0)
+
+    async def _run(self, request: QueryRequest) -> bytes:
+        timeout = request.timeout_ms / 1000
+        if not self._can_answer() or request.index > self._core.commit_index:
+            raise NotLeader
+        try:
+            query = await self._decode(self._types.decode_query, request.query, timeout)
+        except UnknownCall as error:
+            self._release.refused_as_unknown(error.method, request.query, is_query=True)
+            raise
+        call = QueryCall(self._types, query, self._clock, timeout, True, None, is_current=True, may_forward=False)
+        if self._state.index < request.index or not self._state.readable:
+            await call.limit(self._when_applied(request.index))
+        result: bytes = await self.answer(call)
+        return result
+
+
+def _at_most(limit: int, what: str, data: bytes) -> bytes:
+    if len(data) > limit:
+        raise ConversionError(what, "declared", f"it has {len(data):,} bytes, and members forward at most {limit:,}")
+    return data
