@@ -339,6 +339,24 @@ def test_name_is_tried_at_each_address_and_looked_up_again_after_a_failure(
     assert client.put("key", "").version == 1
 
 
+@pytest.mark.slow  # needs Linux, for the second address and for the full queue that drops new connections
+@pytest.mark.parametrize("listens", [True, False])
+def test_attempt_that_hangs_at_a_former_address_follows_the_name(
+    connect: Connect, relay: Relay, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch, listens: bool
+) -> None:
+    monkeypatch.setattr(_members, "SILENCE_TIMEOUT", 30.0)
+    relay.on_request = lambda data: data.replace(b"moves.test", b"localhost")
+    answers, gone = iter([["127.0.0.2"]]), ("127.0.0.2", relay.port)
+    names["moves.test"] = lambda: next(answers, ["127.0.0.1" if listens else "127.0.0.3"])
+    with socket.create_server(gone, backlog=0), socket.create_connection(gone):
+        client = connect(f"moves.test:{relay.port}", timeout=15)
+        if listens:
+            assert client.status().ready
+        else:
+            with pytest.raises(ClusterUnreachable, match="refused"):
+                client.status()
+
+
 # TLS and tokens
 
 

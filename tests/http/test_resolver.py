@@ -13,7 +13,7 @@ from twisted.internet.error import DNSLookupError
 from twisted.internet.interfaces import IHostnameResolver
 from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import Clock
-from twisted.internet.testing import MemoryReactorClock
+from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.logger import capturedLogs
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
@@ -209,6 +209,20 @@ class NamedEndpointTests(ResolverTestCase):
         self.finish_lookups()
         _ = self.endpoint.connect(Factory.forProtocol(Protocol)).addErrback(lambda _: None)
         self.assertEqual(self.reactor.tcpClients[-1][0], "192.0.2.2")
+
+    def test_attempt_that_hangs_also_tries_a_new_address_and_leaves_nothing_behind(self) -> None:
+        self.records["peer"] = ["192.0.2.1"]
+        connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
+        self.finish_lookups()
+        self.records["peer"] = ["192.0.2.2"]
+        for _ in range(30):
+            self.reactor.advance(0.1)
+            self.finish_lookups()
+        self.assertEqual([each[0] for each in self.reactor.tcpClients], ["192.0.2.1", "192.0.2.2"])
+        self.reactor.tcpClients[1][2].buildProtocol(None).makeConnection(StringTransport())
+        self.assertIsInstance(self.successResultOf(connecting), Protocol)
+        self.assertTrue(self.reactor.connectors[0].stoppedConnecting)
+        self.assertEqual(self.reactor.getDelayedCalls(), [])
 
 
 class ProcessTests(SynchronousTestCase):

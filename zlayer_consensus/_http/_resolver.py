@@ -43,6 +43,8 @@ _RETRY_SECONDS = 1.0
 _ATTEMPT_DELAY = 0.01
 """Seconds between the attempts to connect to the addresses of a name; the least that RFC 8305 allows. Twisted waits
 this long for each address before it reports a refusal, and its default of 0.3 s would delay fast failover."""
+_CHECK_SECONDS = 0.1
+"""How often an attempt that has no response yet checks whether the name has new addresses."""
 _MAX_LOOKUPS = 64
 """Maximum number of concurrent lookups. No cluster has that many members."""
 
@@ -113,10 +115,7 @@ class Names:
                     resolutionReceiver.addressResolved(kind(transportSemantics, address[0], portNumber))
             resolutionReceiver.resolutionComplete()
 
-        name = self._names.setdefault(hostName, _Name())
-        now = self._reactor.seconds()
-        if name.started_at is None and now >= name.due:
-            self._look_up(hostName, name, now)
+        name, now = self._use(hostName), self._reactor.seconds()
         if name.found or name.started_at is None:
             deliver()
         elif now - name.started_at < _LOOKUP_TIMEOUT:
@@ -126,6 +125,16 @@ class Names:
             self._warn(hostName, name)
             deliver()
         return resolution
+
+    def _use(self, host: str) -> _Name:
+        name, now = self._names.setdefault(host, _Name()), self._reactor.seconds()
+        if name.started_at is None and now >= name.due:
+            self._look_up(host, name, now)
+        return name
+
+    def addresses(self, host: str) -> set[str]:
+        """Return the cached addresses of a name, and start a lookup if one is due."""
+        return {each[4][0] for each in self._use(host).found}
 
     def reason(self, host: str) -> str:
         """Return why a name has no addresses."""
@@ -203,17 +212,47 @@ class _Resolving:
 class NamedEndpoint:
     """Connects to the first address of a host name that accepts the connection.
 
+    The address of a machine that is gone does not even refuse. So if the name gets a new address meanwhile, another
+    attempt starts, and the first one that ends decides.
+
     :param timeout: seconds for each address.
     """
 
     def __init__(self, reactor: Any, names: Names, host: str, port: int, timeout: float) -> None:
+        self._reactor = reactor
         self._names = names
         self._host = host
         self._endpoint = HostnameEndpoint(_Resolving(reactor, names), host, port, timeout, attemptDelay=_ATTEMPT_DELAY)
 
     def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
         """Connect. If the name has no addresses, fail with ``DNSLookupError`` and the reason."""
-        connecting: Deferred[IProtocol] = self._endpoint.connect(factory)
+        attempts: list[Deferred[IProtocol]] = []
+        connecting: Deferred[IProtocol] = Deferred(lambda _: attempts[0].cancel())
+        known = self._names.addresses(self._host)
+
+        def attempt() -> None:
+            attempts.append(self._endpoint.connect(factory))
+            _ = attempts[-1].addBoth(ended)
+
+        def check() -> None:
+            nonlocal timer
+            timer = self._reactor.callLater(_CHECK_SECONDS, check)
+            self._names.refresh_soon(self._host)
+            new = self._names.addresses(self._host) - known
+            has_moved = bool(known and new)  # the first attempt has waited for the first lookup
+            known.update(new)
+            if has_moved:
+                attempt()
+
+        def ended(result: IProtocol | Failure) -> None:
+            if timer.active():
+                timer.cancel()
+                for each in attempts:
+                    each.cancel()
+                connecting.callback(result)
+
+        timer = self._reactor.callLater(_CHECK_SECONDS, check)
+        attempt()
         return connecting.addErrback(self._failed)
 
     def _failed(self, failure: Failure) -> Failure:

@@ -36,6 +36,8 @@ _MAX_HEAD_BYTES: Final = 256 << 10
 """The most that may arrive without any of the body. httptools has no limit for headers or trailers."""
 _ATTEMPT_DELAY: Final = 0.01
 """Seconds between the attempts to connect to the addresses of a name; the least that RFC 8305 allows."""
+_CHECK_SECONDS: Final = 0.1
+"""How often an attempt that has no response yet checks whether the name has new addresses."""
 
 
 class _Failed(Exception):
@@ -292,39 +294,45 @@ class SocketDriver(ABC):
             await self._read(connection, exchange)
 
     async def _connect(self, exchange: Exchange) -> Connection:
-        """Connect to the first address of the host that accepts."""
+        """Connect to the first address of the host that accepts. That may be one that it gets in the meantime."""
         host, port, _, _ = _split(exchange.url)
         lookup = self._names.find(host)
         if not lookup.is_set:
             await wait(self, self._time_left(exchange), lookup, self.closed)
         if not isinstance(lookup.value, list):
             raise _Failed(f"cannot look up {host}: {lookup.value or 'the name server does not respond'}")
-        untried: deque[Address] = deque(lookup.value)
-        pending: list[Connection] = []
+        addresses, tried = lookup.value, set[Address]()
+        pending: dict[Connection, Address] = {}
         reason = ""
         try:
-            while untried or pending:
-                if untried:
-                    family, address = untried.popleft()
+            # An attempt at a former address may still succeed, but is not waited for.
+            while any(each not in tried or each in pending.values() for each in addresses):
+                if untried := [each for each in addresses if each not in tried]:
+                    family, address = untried.pop(0)
+                    tried.add((family, address))
                     try:
                         connection = Connection(socket.socket(family))
                         connection.connect((address[0], port, *address[2:]))
                     except OSError as error:
                         reason = _reason_of(error)
                         continue
-                    pending.append(connection)
+                    pending[connection] = family, address
                     self._in_use.add(connection)
                 left = self._time_left(exchange)
-                await self.poll(pending, True, min(left, _ATTEMPT_DELAY) if untried else left)
+                await self.poll(list(pending), True, min(left, _ATTEMPT_DELAY if untried else _CHECK_SECONDS))
                 for each in list(pending):
                     try:
                         if each.is_connected():
-                            pending.remove(each)
+                            del pending[each]
                             return each
                     except OSError as error:
                         reason = _reason_of(error)
                         self._in_use.discard(each)
-                        pending.remove(each)
+                        del pending[each]
+                if pending and not untried:
+                    self._names.refresh_soon(host)
+                    if isinstance(newest := self._names.find(host).value, list):
+                        addresses = newest
             raise _Failed(reason)
         except _Failed:
             self._names.refresh_soon(host)
