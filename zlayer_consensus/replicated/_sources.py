@@ -1,0 +1,86 @@
+"""Finds the source of an application's own modules by following its import statements.
+
+Nothing is imported, and ``sys.modules`` is not searched: each program that runs a class must find the same modules.
+"""
+
+from __future__ import annotations
+
+import ast
+import csv
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from importlib.util import decode_source, resolve_name
+from itertools import accumulate
+from pathlib import Path
+from types import ModuleType
+from typing import Final
+
+_TOOLKIT: Final = __name__.partition(".")[0]
+
+
+def imported_sources(module: ModuleType) -> dict[str, str]:
+    """Return the source of the modules that one imports, directly or not, by their names.
+
+    Only those count that belong to its distribution, and are in the folder that has it or its top-level package. There
+    are none for a module without a file, as in a frozen program.
+    """
+    # The loader also reads from an archive.
+    path, read = getattr(module, "__file__", None), getattr(module.__loader__, "get_data", None)
+    if path is None or read is None:
+        return {}
+    # A script has no spec, and imports from the folder of its real file.
+    file = Path(path).absolute() if module.__spec__ else Path(path).resolve()
+    start = module.__spec__.name if module.__spec__ else file.stem
+    root = file.parent
+    for _ in range(start.count(".") + (file.stem == "__init__")):
+        root = root.parent
+    is_own = _own_files(root, file.relative_to(root).as_posix())
+    sources, seen, unread = {}, {start}, [start]
+    while unread:
+        name = unread.pop()
+        stem = name.replace(".", "/")
+        for place, package in (f"{stem}/__init__.py", name), (f"{stem}.py", name.rpartition(".")[0]):
+            if name not in sources and is_own(place):
+                with suppress(OSError, SyntaxError, ValueError):  # it is no module, is elsewhere, or is no valid Python
+                    sources[name] = decode_source(read(str(root / place)))
+                    found = _imported_names(sources[name], package) - seen
+                    seen |= found
+                    unread += found
+    return {name: sources[name] for name in sorted(sources) if name != start}
+
+
+def _own_files(root: Path, own: str) -> Callable[[str], bool]:
+    """Return a function that says whether a file is of the same distribution as ``own``. Paths are relative to root."""
+    from importlib.metadata import distributions  # slow to import, and clients do not need it
+
+    foreign: set[str] = set()
+    for each in distributions(path=[str(root)]):
+        files = {row[0] for row in csv.reader((each.read_text("RECORD") or "").splitlines()) if row}
+        if own in files:
+            return files.__contains__
+        foreign |= files
+    return lambda file: file not in foreign
+
+
+@lru_cache(128)
+def _imported_names(source: str, package: str) -> frozenset[str]:
+    """Return the full names that a module imports, other than those of the toolkit. Not all of them are modules."""
+    names: list[str] = []
+    for node in _statements(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            for each in node.names:  # the statement also makes the parent packages available
+                names += accumulate(each.name.split("."), "{}.{}".format)
+        elif isinstance(node, ast.ImportFrom):
+            with suppress(ImportError):  # it has more dots than there are packages
+                base = resolve_name("." * node.level + (node.module or ""), package)
+                names += [base, *(f"{base}.{each.name}" for each in node.names)]
+    return frozenset(each for each in names if each.partition(".")[0] != _TOOLKIT)
+
+
+def _statements(tree: ast.AST) -> Iterator[ast.AST]:
+    """Like ``ast.walk``, but several times faster, because it leaves out expressions."""
+    nodes = [tree]
+    while nodes:
+        yield (node := nodes.pop())
+        nodes += (each for each in ast.iter_child_nodes(node) if not isinstance(each, ast.expr))
