@@ -10,6 +10,8 @@ from tempfile import TemporaryDirectory
 from types import MappingProxyType
 from typing import Any
 
+from pydantic import BaseModel, Field, field_validator, model_validator
+
 import zlayer_consensus as zc
 from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import blocking
@@ -49,6 +51,39 @@ class Seats(zc.Replicated):
 @dataclass
 class WithoutFields(zc.Replicated, name="Seats"):
     pass
+
+
+class ValidatedHold(BaseModel):
+    customer: str = Field(alias="name")
+    tags: tuple[str, ...] = ()
+
+    @model_validator(mode="after")
+    def _is_capitalized(self) -> ValidatedHold:
+        if not self.customer.istitle():
+            raise ValueError(f"{self.customer} is not capitalized")
+        return self
+
+
+class ParsingHold(ValidatedHold):
+    @field_validator("tags", mode="before")
+    @classmethod
+    def _split(cls, text: str) -> list[str]:
+        """It cannot take its own result."""
+        return text.split()
+
+
+class ShortHold(BaseModel):
+    customer: str = Field(alias="name", max_length=3)
+
+
+@dataclass
+class Parsing(Seats, name="Seats"):
+    holds: dict[str, ParsingHold] = field(default_factory=dict)  # type: ignore[assignment]
+
+
+@dataclass
+class Short(Seats, name="Seats"):
+    holds: dict[str, ShortHold] = field(default_factory=dict)  # type: ignore[assignment]
 
 
 @dataclass

@@ -70,6 +70,18 @@ def test_field_that_is_dropped_without_a_migration_is_listed(seats: Path) -> Non
     assert "unused    holds stays in the data" in run("check", name_of(releases.WithoutFields), seats).stdout
 
 
+@pytest.mark.parametrize(
+    ("kind", "parts"),
+    [
+        (releases.Parsing, ["warning   validators refuse 1 item of holds", "holds['A2']", "bert is not capitalized"]),
+        (releases.Short, ["warning   validators refuse 2 items of holds", "holds['A1']", "at most 3 characters"]),
+    ],
+)
+def test_items_that_a_new_validator_refuses_are_counted_in_a_warning(seats: Path, kind: type, parts: list[str]) -> None:
+    found = run("check", name_of(kind), seats)
+    assert (found.exit_code, [each for each in parts if each not in found.stdout]) == (1, []), found.output
+
+
 def test_sql_migration_runs_on_a_copy_and_its_duration_is_shown(jobs: Path) -> None:
     before = fingerprint(jobs.parent)
     found = run("check", name_of(releases.Prioritized), jobs)

@@ -96,6 +96,23 @@ def unsaved_attributes(value: Any) -> dict[str, Any]:
     return {**(value.__pydantic_extra__ or {}), **(value.__pydantic_private__ or {})}
 
 
+def why_invalid(value: Any) -> str:
+    """Return why the validators of a model refuse a decoded instance, or an empty string. They may change it."""
+    kind = type(value)
+    inputs = {input_name(kind, name): getattr(value, name) for name in kind.model_fields}
+    # For an instance, only the validators of the whole model run, as they do when it is put into another one.
+    for each in [value] if None in inputs else [inputs, value]:
+        try:
+            kind.model_validate(each)
+        except sys.modules["pydantic_core"].ValidationError as error:
+            first = error.errors()[0]
+            return ": ".join([*map(str, first["loc"]), first["msg"]])
+        except Exception as error:  # a validator that parses its input need not be able to take its own result
+            if each is value:
+                return str(error) or type(error).__name__
+    return ""
+
+
 def input_name(kind: Any, name: str) -> str | None:
     """Return the name by which validation takes a field; None if it takes it only from inside another value.
 

@@ -131,7 +131,7 @@ def _check(backup: BackupFile, path: str, name: str, directory: str, out: Output
         directory = os.path.dirname(os.path.abspath(directory))
     found = daemon.check_state(application, backup.state(), _NEW_CLUSTER_ID, directory)
     raise_if_failed(application, found, path)
-    for warning in found.timers:
+    for warning in found.timers + found.invalid:
         out.note(warning)
     return found.tasks
 

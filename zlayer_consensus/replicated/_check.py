@@ -75,6 +75,7 @@ class ReleaseCheck(NamedTuple):
     :param seconds: how long it took to run and to apply them.
     :param change_bytes: the size of their changes in the log.
     :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
+    :param invalid: a sentence for each field that has items which the release's validators refuse.
     :param tasks: those in the data.
     :param unused_fields: those that would stay in the data, although the release lacks them.
     """
@@ -86,6 +87,7 @@ class ReleaseCheck(NamedTuple):
     seconds: float = 0.0
     change_bytes: int = 0
     timers: tuple[str, ...] = ()
+    invalid: tuple[str, ...] = ()
     tasks: PendingTasks = PendingTasks()
     unused_fields: tuple[str, ...] = ()
 
@@ -166,7 +168,7 @@ class StateCopy:
         _wait(machine.apply([migrated.changes], self._context))
         found = found._replace(seconds=time.perf_counter() - started, change_bytes=len(migrated.changes))
         try:
-            machine.verify()
+            found = found._replace(invalid=tuple(machine.verify() or ()))  # a database has no validators
         except Exception as error:  # the constructor of an item may raise anything
             return found._replace(error=f"it cannot decode the data: {describe(error, _MAX_ERROR_TEXT)}")
         return found._replace(

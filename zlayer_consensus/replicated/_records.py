@@ -6,7 +6,7 @@ Each record is a pair of byte strings. A machine keeps all of them in memory, an
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from struct import Struct
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
@@ -43,6 +43,9 @@ KEYS: Final = b"Y"
 FIELD: Final = b"D"
 """Followed by the name of a field that a release has declared. The value is empty. Those of the release that leads were
 written after :data:`LEADING`, and all others before it."""
+DROPPED: Final = FIELD + b"-"
+"""Followed by the path of a stored attribute or member of an enum that a release has lacked. Value and order are as for
+:data:`FIELD`. To 0.4.0, it is a field without data, which has no effect."""
 MIGRATIONS: Final = b"N"
 """The value has the names of the migrations of the release that leads, each with whether it is additive."""
 FORMER_CALLS: Final = b"B"
@@ -254,6 +257,11 @@ class Records:
         """Return the fields that an earlier release has declared, and that the one that leads does not."""
         earlier = takewhile(lambda key: key != LEADING, self.releases)
         return [key.removeprefix(FIELD).decode() for key in earlier if key.startswith(FIELD)]
+
+    def dropped_paths(self) -> list[str]:
+        """Return the paths of the stored attributes and members of enums that the release that leads lacks."""
+        later = dropwhile(lambda key: key != LEADING, self.releases)
+        return [key.removeprefix(DROPPED).decode() for key in later if key.startswith(DROPPED)]
 
     @property
     def leading(self) -> Leading:

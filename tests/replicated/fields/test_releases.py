@@ -162,6 +162,22 @@ class AdditionTests(SynchronousTestCase):
         self.assertEqual((back.state().sold, back.machine.release(b"cluster").unused_fields), (3, ("bought",)))
         self.assertIn("sold was removed; other is new", Member(seats(hold, other=SOLD), back, leads=False).unfit())
 
+    def test_an_attribute_that_an_earlier_release_has_dropped_does_not_prevent_additions(self) -> None:
+        first = started(seats(item(CUSTOMER, ("ttl", int, 60))), "self.holds['A1'] = self.HOLD('anna', 5)")
+        later = Member(seats(item(CUSTOMER, ("note", str, "")), sold=SOLD), Member(self.old.cls, first))
+        later.run("self.holds['A1'].note = 'paid'")
+        back = Member(first.cls, later)
+        self.assertEqual(back.ask("r = self.holds['A1']"), "Hold(customer='anna', ttl=5)")
+        renamed = Member(seats(item(CUSTOMER, ("life", int, 60))), back, leads=False)
+        self.assertIn("migration: holds[...].ttl was removed; holds[...].life is new", renamed.unfit())
+
+    def test_a_member_of_an_enum_that_an_earlier_release_has_dropped_does_not_prevent_additions(self) -> None:
+        without = Member(seats(enum.Enum("Kind", "HELD")), Member(seats(enum.Enum("Kind", "HELD SOLD"))))
+        later = Member(seats(enum.Enum("Kind", {"HELD": 1, "LENT": 3})), without, leads=False)
+        self.assertEqual(later.unfit(), "")
+        reusing = Member(seats(enum.Enum("Kind", "HELD LENT")), without, leads=False)
+        self.assertIn("has the value of SOLD for LENT", reusing.unfit())
+
     def test_any_other_difference_makes_a_member_unfit(self) -> None:
         old = Member(seats(item(CUSTOMER, ("ttl", int, 60)), sold=SOLD))
         hold = old.cls.HOLD

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeAlias
 import attrs
 
 from ..._encoding.cbor import CborError
-from ..._encoding.models import compares_fields, is_model
-from ..._encoding.plain import MAPPINGS, Problem, Walk, dumps, safe_repr, shown
+from ..._encoding.models import compares_fields, is_model, why_invalid
+from ..._encoding.plain import CONTAINERS, MAPPINGS, Problem, Walk, dumps, safe_repr, shown
 from ..._encoding.shapes import Shape
 from ..._encoding.times import TIMES
 from ..._encoding.typed import (
@@ -27,6 +27,7 @@ from ..._encoding.typed import (
     Optional,
     Record,
     Union,
+    field_names,
     key_from_json,
 )
 from ..._encoding.typed.compare import compare
@@ -252,6 +253,7 @@ class FieldCodec:
         """Returns a private copy of a decoded item; None if that takes another decoding."""
         self.has_constructors = any(isinstance(each, Record) and each.needs_round_trip for each in _forms_in(declared))
         """Whether encoding may run code of the application."""
+        self._declared = declared
         in_keys = list(_forms_in(self._key))
         for kind in (each.kind for each in in_keys if isinstance(each, Record) and each.mutable):
             rule = "since a change to a key or to a member of a set would not be saved"
@@ -341,24 +343,47 @@ class FieldCodec:
         items = [self.encode(item, at) for at, item in enumerate(collection)]
         return Sequence(items, getattr(collection, "maxlen", None))
 
-    def verify(self, stored: Stored) -> None:
-        """Decode every key and item."""
+    def verify(self, stored: Stored) -> str:
+        """Decode every key and item. Return a warning if validators of pydantic refuse some, or else an empty text."""
+        classes = {each.kind for each in _forms_in(self._declared) if isinstance(each, Record)}
+        has_models, count, first = any(map(is_model, classes)), 0, ""
+        for key, item in self._decoded(stored):
+            if has_models and (reason := next(_objections((key, item), classes), "")):
+                count += 1
+                first = first or self.error(Problem(reason), key).problem
+        items = f"{count:,} item{'s' * (count > 1)} of {self.name}"
+        return first and f"validators refuse {items}, which calls may fail to put into a model; the first is {first}"
+
+    def _decoded(self, stored: Stored) -> Iterator[tuple[Any, Any]]:
         if isinstance(stored, bytes):
-            self.decode(stored, WHOLE)
+            yield WHOLE, self.decode(stored, WHOLE)
         elif isinstance(stored, Sequence):
             for at, data in enumerate(stored.items()):
-                self.decode(data, at)
+                yield at, self.decode(data, at)
         else:
             for stored_key, data in stored.items():
                 key = self.decode_key(stored_key)
-                if self.kind is not set:
-                    self.decode(data, key)
+                yield key, None if self.kind is set else self.decode(data, key)
 
     def error(self, problem: Problem, key: Any) -> ConversionError:
         """Return the error for a problem with an item, or with the field."""
         show = shown if isinstance(key, str) else safe_repr
         place = self.name if key is WHOLE else f"{self.name}[{show(key)}]"
         return ConversionError("state", self._owner, problem.at(place))
+
+
+def _objections(value: Any, classes: set[type]) -> Iterator[str]:
+    """Yield why validators refuse the models in a value, in which there are only instances of these classes."""
+    kind = type(value)
+    parts: Iterable[Any] = ()
+    if kind in classes:
+        parts = [getattr(value, name) for name in field_names(kind)]
+    elif kind in CONTAINERS:
+        parts = value.items() if kind in MAPPINGS else value
+    for each in parts:
+        yield from _objections(each, classes)
+    if kind in classes and is_model(kind) and (reason := why_invalid(value)):
+        yield reason
 
 
 def too_large(field: str) -> ChangesTooLarge:

@@ -80,7 +80,8 @@ class FieldsMachine(ClassMachine):
             lacked = [name for name in have_run if name not in definition.migrations]
             has_led = any(key.startswith(RELEASE + definition.declared_hash.encode()) for key in known)
             names = [key.removeprefix(FIELD).decode() for key in known if key.startswith(FIELD)]
-            fit = Fit(definition.cls, shapes, lacked, has_led, names, self._unused_fields())
+            unused = {*self._unused_fields(), *self.records.dropped_paths()}
+            fit = Fit(definition.cls, shapes, lacked, has_led, names, unused)
             fitted = self._fitted = shapes, known, fit
         return fitted[2]
 
@@ -158,17 +159,17 @@ class FieldsMachine(ClassMachine):
         """Return the fields for an operator."""
         return Pages(self.definition.cls, self._store, self._fit(self._store))
 
-    def verify(self) -> None:
-        """Decode every key and item of the fields that the class has.
+    def verify(self) -> list[str]:
+        """Decode every key and item of the fields that the class has; return warnings about those that are invalid.
 
         :raises ConversionError: which names the field and the key.
         """
         cls, fit = self.definition.cls, self._fit(self._store)
         if fit.unusable:
             raise ConversionError("state", cls.__name__, "; ".join(fit.unusable.values()))
-        for name, codec in Access(cls, fit).codecs.items():
-            if name in self._store.fields:
-                self.definition.call(None, partial(codec.verify, self._store.fields[name]))
+        codecs, fields = Access(cls, fit).codecs, self._store.fields
+        checks = [partial(codec.verify, fields[name]) for name, codec in codecs.items() if name in fields]
+        return [warning for each in checks if (warning := self.definition.call(None, each))]
 
     # Snapshots and digests
 

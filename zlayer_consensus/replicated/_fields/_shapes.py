@@ -50,8 +50,8 @@ class Difference:
     def __init__(self, name: str, recorded: Shape, declared: Shape) -> None:
         self.added: list[str] = []
         """What only the class has, and needs no migration."""
-        self.lacking: list[str] = []
-        """What only the state has, and an older release can do without."""
+        self.lacking: dict[str, str] = {}
+        """What only the state has, and an older release can do without, by its path."""
         self.other: list[str] = []
         self.extended = deepcopy(recorded)
         """The recorded shape with what was added."""
@@ -84,8 +84,10 @@ class Difference:
         self, before: dict[str, Any], after: dict[str, Any], extended: dict[str, Any], path: str
     ) -> None:
         for name in sorted(before.keys() | after.keys()):
-            if name not in after:
-                (self.other if before[name][1] is None else self.lacking).append(f"{path}.{name} was removed")
+            if name not in after and before[name][1] is None:
+                self.other.append(f"{path}.{name} was removed")
+            elif name not in after:
+                self.lacking[f"{path}.{name}"] = f"{path}.{name} was removed"
             elif name in before:
                 self._compare(before[name][0], after[name][0], f"{path}.{name}")
             elif after[name][1] is None:
@@ -99,11 +101,14 @@ class Difference:
     def _compare_members(
         self, before: dict[str, bytes], after: dict[str, bytes], extended: dict[str, bytes], path: str
     ) -> None:
+        dropped = {value: name for name, value in before.items() if name not in after}
         for name in sorted(before.keys() | after.keys()):
             if name not in after:
-                self.lacking.append(f"{path} can no longer be {name}")
+                self.lacking[f"{path}.{name}"] = f"{path} can no longer be {name}"
             elif extended.setdefault(name, after[name]) != after[name]:
                 self.other.append(f"{path} has another value for {name}")
+            elif name not in before and after[name] in dropped:  # stored items would change their meaning
+                self.other.append(f"{path} has the value of {dropped[after[name]]} for {name}")
             elif name not in before:
                 self.added.append(f"{path} can now be {name}")
 
@@ -130,7 +135,8 @@ class Fit:
     :param lacked: the migrations that have run, and that the class does not have.
     :param has_led: whether a release with the same declarations has led before.
     :param known: the names of the fields that any release has had.
-    :param unused: those that the release that leads lacks already. A new field cannot be one of them, renamed.
+    :param unused: the fields, and the paths in them, that the release that leads lacks already. An addition cannot be
+        one of them, renamed.
     """
 
     def __init__(
@@ -147,7 +153,7 @@ class Fit:
         found = {name: Difference(name, shapes[name], shape) for name, shape in declared.items() if name in shapes}
         added = {name: found[name].added if name in found else [f"{name} is new"] for name in declared}
         lacking = [f"{name} was removed" for name in sorted(shapes) if name not in declared and name not in unused]
-        lacking += [clause for each in found.values() for clause in each.lacking]
+        lacking += [clause for each in found.values() for path, clause in each.lacking.items() if path not in unused]
         other = [clause for each in found.values() for clause in each.other]
         additions = [clause for clauses in added.values() for clause in clauses]
         # What a release from before a migration seems to add is what that migration has removed.
@@ -155,6 +161,8 @@ class Fit:
         other += [f"{name} no longer exists" for name in declared if lacked and name in known and name not in shapes]
         may_add = not lacking and not other and not is_older
 
+        self.dropped = [path for each in found.values() for path in each.lacking]
+        """The paths of the stored attributes and members of enums that the class lacks."""
         self.misfit = ""
         """Why the class needs a migration, or an empty string."""
         if not is_older and (other or (lacking and additions)):

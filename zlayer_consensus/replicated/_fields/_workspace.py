@@ -12,6 +12,7 @@ from ..._encoding import cbor
 from ...node import MAX_ENTRY_BYTES
 from .._definition import Definition
 from .._draft import Method
+from .._records import DROPPED
 from .._running import StoredCalls
 from ._changes import merged, replacement
 from ._migration import MigrationFailed, migrate
@@ -75,6 +76,8 @@ class FieldsWorkspace:
         is_migrating = migrations and not self._is_new
         if access.fit.misfit and not is_migrating:
             raise MigrationFailed(access.fit.misfit)
+        if not is_migrating:
+            calls.changed.update({DROPPED + path.encode(): b"" for path in access.fit.dropped})
         data = encode_changes(migrate(cls, store, migrations) if is_migrating else additions(access, store, cls()))
         if then is None:
             return data
