@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 from click.testing import CliRunner
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -24,6 +26,15 @@ class CertsTests(SynchronousTestCase):
             tls = PeerTls(f"{folder}/certificate.pem", f"{folder}/key.pem", f"{folders[1]}/authority.pem")
             self.assertEqual(tls.name, name)
         self.assertEqual(self.certs(directory, "node-1").split(), folders[:1], "an existing certificate is renewed")
+
+    def test_certificates_last_as_long_as_their_ca_unless_days_are_given(self) -> None:
+        directory = self.mktemp()
+        CliRunner().invoke(program, ["init", directory, "a"])
+        self.certs(directory, "b=10.0.0.2")
+        self.certs(directory, "c=10.0.0.3", "--days", "825")
+        for name, days in ("a", 3650), ("b", 3650), ("c", 825):
+            tls = PeerTls(*(f"{directory}/{name}/{kind}.pem" for kind in ("certificate", "key", "authority")))
+            self.assertEqual((tls.expires - datetime.now(UTC)).days + 1, days)
 
     def test_revoke_adds_the_certificate_to_the_revocation_list(self) -> None:
         directory = self.mktemp()

@@ -23,7 +23,13 @@ from ._options import DIRECTORY
     metavar="NAME",
     help="Revoke the certificates of a node or client, and give it a new key.",
 )
-@click.option("--days", type=click.IntRange(1, 3650), default=365, show_default=True, help="How long they are valid.")
+@click.option(
+    "--days",
+    type=click.IntRange(1, 3650),
+    default=3650,
+    show_default="as long as the CA",
+    help="How long they are valid. Safari may refuse more than 825 days.",
+)
 def certs_command(
     directory: str, nodes: tuple[str, ...], clients: tuple[str, ...], revoke: tuple[str, ...], days: int
 ) -> None:

@@ -29,7 +29,8 @@ AUTHORITY: Final = "authority.pem"
 CRL: Final = "crl.pem"
 _ISSUED: Final = "issued"
 """The folder in which the CA keeps a copy of each certificate, so that it can revoke it later."""
-YEAR: Final = timedelta(days=365)
+LIFETIME: Final = timedelta(days=3650)
+"""Of a CA, and by default of its certificates. A forgotten renewal stops a cluster, and a stolen key can be revoked."""
 _BACKDATE: Final = timedelta(hours=1)
 """Certificates are backdated by this much, for machines whose clocks are behind."""
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
@@ -60,7 +61,7 @@ class CertificateAuthority:
             # A prefix of the key's digest in the name distinguishes two CAs, for people and for OpenSSL.
             mark = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()
             subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"zconsensus authority {mark}")])
-            certificate = _sign(subject, key, subject, key, 10 * YEAR, _of_authority(key))
+            certificate = _sign(subject, key, subject, key, LIFETIME, _of_authority(key))
             os.makedirs(os.path.join(folder, _ISSUED))
             replace_file(os.path.join(folder, CRL), _sign_list(certificate, key, []).public_bytes(Encoding.PEM))
             _write(folder, certificate, key)
@@ -79,7 +80,7 @@ class CertificateAuthority:
         self._revoked = read_lists(os.path.join(folder, CRL))[0]
 
     def issue(
-        self, members: Mapping[str, Sequence[str]], clients: Iterable[str] = (), lifetime: timedelta = YEAR
+        self, members: Mapping[str, Sequence[str]], clients: Iterable[str] = (), lifetime: timedelta = LIFETIME
     ) -> list[str]:
         """Create or renew certificates for members and clients; return their folders, which are named after them.
 
@@ -108,7 +109,7 @@ class CertificateAuthority:
             made.append((name, [(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), False)], self._key_of(name)))
         return [self._issue(name, lifetime, extensions, key) for name, extensions, key in made]
 
-    def revoke(self, names: Iterable[str], lifetime: timedelta = YEAR) -> list[str]:
+    def revoke(self, names: Iterable[str], lifetime: timedelta = LIFETIME) -> list[str]:
         """Revoke all certificates that were issued for these members or clients, and all others with the same keys.
 
         ``crl.pem`` is updated in all folders. Each name that has lost its certificate gets a new key and certificate,
