@@ -11,7 +11,7 @@ import shlex
 import shutil
 import tomllib
 from collections.abc import Callable, Iterable, Sequence
-from datetime import timedelta
+from contextlib import suppress
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 from typing import Any
@@ -36,6 +36,8 @@ _CONTAINER_USER = 10001
 """As in docs/deploy/Containerfile."""
 _CLIENTS = "clients.toml"
 _TLS_FILES = ('certificate = "certificate.pem"', 'key = "key.pem"')
+_OLD = "old"
+"""The folder in which ``restore`` looks for the folders of the former nodes."""
 _LAST_ID = "last-id"
 """The file with the highest id that was assigned. The folders do not tell: that of a removed member may be gone."""
 
@@ -380,6 +382,7 @@ class Setup:
         """Whether the nodes wait if they have no data. Those that join do so anyway."""
         self._config = existing if join else os.path.join(self.folder(self.nodes[0]), "node.toml")
         """The configuration file of a member of the cluster that the nodes join or bootstrap."""
+        self._backups = _backup_tables(directory) if restored else {}
         self._known = _known_clients(directory)
         for client in clients:
             if client.name in tomllib.loads(self._known).get("clients", {}):
@@ -394,7 +397,7 @@ class Setup:
             if os.path.lexists(folder):
                 advice = "move it away, or renew the certificate in it with zconsensus certs"
                 if restored:
-                    advice = f"move it out of {directory}, and do not delete it if it has data of the old cluster"
+                    advice = f"move it into {directory}/{_OLD}, and do not delete it if it has data of the old cluster"
                 raise click.UsageError(f"{folder} exists already; {advice}")
 
     def folder(self, node: _Node) -> str:
@@ -405,7 +408,7 @@ class Setup:
         """Write the files. The CA and the tokens that the directory has already are used again."""
         # A joining node needs the existing directory: members trust only its CA, and only it has the clients' tokens.
         authority = CertificateAuthority(self._directory, create=not self._join)
-        authority.issue({node.name: [node.host] for node in self.nodes}, lifetime=timedelta(days=365))
+        authority.issue({node.name: [node.host] for node in self.nodes})
         last_id = max(self._last_id, self.nodes[-1].node_id)
         replace_file(os.path.join(self._directory, _LAST_ID), f"{last_id}\n".encode(), 0o644)
         tokens = os.path.join(self._directory, "tokens")
@@ -420,7 +423,9 @@ class Setup:
         for node in self.nodes:
             if tables:
                 shutil.copytree(tokens, os.path.join(self.folder(node), "tokens"))
-            files = {"node.toml": _configuration(node, self.nodes, settings, for_clients, self._join, self._existing)}
+            # A node with a new name may replace the only one that took backups.
+            others = for_clients + self._backups.get(node.name, max(self._backups.values(), default=[]))
+            files = {"node.toml": _configuration(node, self.nodes, settings, others, self._join, self._existing)}
             if not is_loopback(node.peer) and not self._compose:
                 files |= SYSTEMD_UNITS
             for name, text in files.items():
@@ -469,6 +474,8 @@ class Setup:
                     lines.append(f'    tar -C {folder} --exclude=./data -c . | {ssh} "$start"')
                 else:
                     lines.append(f'  tar -C {folder} -c . | {ssh} "$start"')
+        if self._restored and not any(self._backups.values()):
+            lines.append("The nodes take no backups until you add [backup] to their configuration files.")
         unrestricted = [each.name for each in self._clients if each.read == each.write == [""] and each.administer]
         for client in self._clients:
             if client.name not in unrestricted:
@@ -541,6 +548,18 @@ def _settings(path: str) -> dict[str, Any]:
         return {}
 
 
+def _backup_tables(directory: str) -> dict[str, list[str]]:
+    """Return the lines of ``[backup]`` for each former node in a directory, by its name; none if it has no schedule."""
+    tables = {}
+    for pattern in (f"{_OLD}/*/node.toml", "*/node.toml"):
+        for path in glob.glob(os.path.join(glob.escape(directory), pattern)):
+            with suppress(OSError, ValueError):  # a damaged file must not prevent a restore
+                table = _settings(path).get("backup", {})
+                lines = [f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in table.items()]
+                tables[os.path.basename(os.path.dirname(path))] = ["", "[backup]", *lines] if lines else []
+    return tables
+
+
 def _ports(config: dict[str, Any]) -> dict[str, int]:
     """Return the ``peer`` and ``client`` ports with which a cluster was set up, if a node's settings have them."""
     ports = {}
@@ -586,7 +605,7 @@ def _configuration(
     node: _Node,
     nodes: Sequence[_Node],
     settings: dict[str, str],
-    for_clients: list[str],
+    other_tables: list[str],
     join: Sequence[str],
     existing: bool,
 ) -> str:
@@ -619,7 +638,7 @@ def _configuration(
         *_TLS_FILES,
         'authority = "authority.pem"',
         'crl = "crl.pem"',
-        *for_clients,
+        *other_tables,
     ]
     if join:
         lines += ["", "[advertise]", f"peer = {json.dumps(node.peer)}", f"client = {json.dumps(node.client)}"]

@@ -23,14 +23,22 @@ from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from tests.kits.system import free_ports
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus.cli._cluster import _doctor_node
-from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, works
+from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, examine_setup, works
 from zlayer_consensus.cli._cluster._doctor_node import examine_node, load_node, silent_process
 from zlayer_consensus.cli._cluster._finding import Finding, show_findings
 from zlayer_consensus.cli._cluster._survey import Response
 from zlayer_consensus.cli._output import Output
 from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused
-from zlayer_consensus.status import CertificateStatus, ClientRights, ClusterStatus, Problem, Status
+from zlayer_consensus.status import (
+    BackupStatus,
+    CertificateStatus,
+    ClientRights,
+    ClusterStatus,
+    Problem,
+    ReleaseStatus,
+    Status,
+)
 from zlayer_consensus.storage import MemLogStore, RealFileSystem
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -87,6 +95,23 @@ class ClusterTests(NodeTestCase):
     def test_healthy_cluster_has_no_findings(self) -> None:
         self.cluster.run(5)
         self.assertEqual(self.findings(self.responses()), [])
+
+    def test_cluster_without_backups_is_reported_only_if_all_members_say_so(self) -> None:
+        responses = self.responses()
+        [found] = examine_setup([*responses.values()])
+        self.assertEqual((found.severity, found.problem), ("warning", "has no member that takes backups"))
+        change(responses, 2, backup=BackupStatus("", 0))
+        for each in responses, self.responses(silent=(2,)):
+            self.assertEqual([*examine_setup([*each.values()])], [])
+
+    def test_voters_with_different_releases_are_reported(self) -> None:
+        responses = self.responses()
+        for node_id in self.ids:
+            change(responses, node_id, backup=BackupStatus("", 0), release=ReleaseStatus("a-1"))
+        self.assertEqual([*examine_setup([*responses.values()])], [])
+        change(responses, 3, release=ReleaseStatus("a-2"))
+        [found] = examine_setup([*responses.values()])
+        self.assertIn("a-1 at node-2 (client2:8000), a-2 at node-3", found.problem)
 
     def test_member_that_is_down_is_reported_with_the_risk_to_the_quorum(self) -> None:
         self.cluster.run(5)

@@ -11,7 +11,7 @@ from ...client import ClusterClient
 from ...errors import ExitCode
 from .._options import common_options
 from .._output import Output, amount
-from ._doctor_cluster import examine_cluster, works
+from ._doctor_cluster import examine_cluster, examine_setup, works
 from ._doctor_node import examine_node, load_node
 from ._finding import Finding, first_error, show_findings
 from ._remote import cluster_options, remote_from
@@ -49,6 +49,7 @@ def doctor_command(ctx: click.Context, /, out: Output, config: str | None, **giv
         responses = remote.ask(examine)
         show_tasks(responses, out)
         findings = [*examine_cluster(responses)] if node is None else examine_node(node, responses)
+        findings += examine_setup(responses)
     show_findings(findings, out)
     ctx.exit(_verdict(findings, out))
 

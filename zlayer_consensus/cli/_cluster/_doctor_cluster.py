@@ -39,6 +39,14 @@ def examine_cluster(responses: Sequence[Response]) -> Iterator[Finding]:
         yield from check(cluster)
 
 
+def examine_setup(responses: Sequence[Response]) -> Iterator[Finding]:
+    """Yield the warnings that only ``doctor`` gives, because ``status`` would repeat them in every deploy."""
+    if (best := best_informed(responses)) is not None and best.members:
+        cluster = _ClusterState(responses, best)
+        yield from _different_releases(cluster)
+        yield from _no_backups(cluster)
+
+
 def lost_majority(responses: Sequence[Response]) -> Finding | None:
     """Return the finding for a cluster in which no majority of the voters responds, or None."""
     best = best_informed(responses)
@@ -402,6 +410,36 @@ def _probation(cluster: _ClusterState) -> Iterator[Finding]:
             yield Finding(
                 ExitCode.OK, cluster.name(node_id), text, "", "the log of the leader at that time has the traceback"
             )
+
+
+def _different_releases(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report voters whose releases differ."""
+    statuses = sorted((cluster.reports | cluster.responding).items())
+    ids = {cluster.name(at): status.release.id for at, status in statuses if status.release and at in cluster.voters}
+    if len(set(ids.values())) > 1:
+        yield Finding(
+            ExitCode.HARMLESS,
+            "The voters",
+            f"have different releases: {', '.join(f'{release} at {name}' for name, release in ids.items())}",
+            "Each has a probation of its own, and a bad one may be replaced by the same code.",
+            "finish the deploy; if it is finished, give all the same release_label, and keep what differs between "
+            "hosts out of the modules that the class imports",
+        )
+
+
+def _no_backups(cluster: _ClusterState) -> Iterator[Finding]:
+    """Report a cluster without scheduled backups, unless it is a trial. Members do not tell each other of theirs."""
+    members = cluster.best.members
+    statuses = [cluster.responding.get(each.node_id) for each in members]
+    is_trial = all(is_loopback(each.peer_address) for each in members)
+    if not is_trial and all(each is not None and each.backup is None for each in statuses):
+        yield Finding(
+            ExitCode.HARMLESS,
+            "The cluster",
+            "has no member that takes backups",
+            "Unless you take them in another way, data that a mistake destroys is lost on all members.",
+            "add [backup] to the configuration of a node, and restart it (docs/howto/backup.rst)",
+        )
 
 
 def _few_voters(cluster: _ClusterState) -> Iterator[Finding]:
