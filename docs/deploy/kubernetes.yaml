@@ -71,6 +71,7 @@ metadata: {name: zconsensus}
 spec:
   serviceName: members
   replicas: 3
+  minReadySeconds: 40 # longer than the probation, so that a bad release reaches only one pod
   podManagementPolicy: Parallel # all start at once; an update goes one by one only while the others are ready
   selector: {matchLabels: {app: zconsensus}}
   template:

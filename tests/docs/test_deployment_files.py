@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import kubernetes_validate  # type: ignore[import-untyped]
+import msgspec
 import pytest
 import yaml
 from twisted.trial.unittest import SynchronousTestCase
@@ -18,6 +19,7 @@ from tests import DOCS
 from zlayer_consensus.cli._files import write_new_file
 from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._parser import load_config
+from zlayer_consensus.status import ReleaseStatus
 from zlayer_consensus.tls import CertificateAuthority
 
 DEPLOY = DOCS / "deploy"
@@ -54,4 +56,42 @@ class DeployTests(SynchronousTestCase):
         variables = {each["name"]: pod for each in container["env"]}
         config = effective_config(load_config(str(root / "node.toml"), variables)).config
         self.assertEqual((config.node_id, config.name, config.warnings), (2, pod, ()))
+        self.assertGreater(objects["StatefulSet"]["spec"]["minReadySeconds"], config.consensus.probation)
         self.assertEqual(set(config.certificates), {"peer", "client"})
+
+
+KUBECTL = """
+kubectl() {
+    case "$*" in
+        apply*) echo apply; code=$after ;;
+        *undo*) echo undo ;;
+        rollout*) return $is_stuck ;;
+        *--json) echo "$release"; return $code ;;
+        *) return $code ;;
+    esac
+}
+code=$1 after=$2 is_stuck=$3 release=$4
+. "$0"
+"""
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_stuck", "release", "expected"),
+    [
+        pytest.param(0, 0, False, {}, (0, "apply"), id="good"),
+        pytest.param(9, 0, False, {}, (0, "apply"), id="fix"),
+        pytest.param(14, 0, False, {}, (14,), id="member down"),
+        pytest.param(0, 0, True, {}, (1, "apply"), id="slow"),
+        pytest.param(0, 9, True, {"failure": "bug"}, (1, "apply", "undo"), id="failed"),
+        pytest.param(0, 9, False, {"failure": "bug"}, (1, "apply", "undo"), id="failed but ready"),
+        pytest.param(9, 9, True, {"failure": "bug"}, (1, "apply"), id="failed fix"),
+        pytest.param(0, 9, True, {"failure": "bug", "lacks": ("rename",)}, (1, "apply"), id="another has migrated"),
+    ],
+)
+def test_rollout_goes_back_only_from_a_failed_release_to_one_that_works(
+    before: int, after: int, is_stuck: bool, release: dict[str, Any], expected: tuple[object, ...]
+) -> None:
+    reported = msgspec.json.encode(ReleaseStatus("id", **release)).decode()
+    arguments = map(str, [DEPLOY / "rollout.sh", before, after, int(is_stuck), reported])
+    done = subprocess.run(["sh", "-c", KUBECTL, *arguments], capture_output=True, text=True, check=False)
+    assert (done.returncode, *done.stdout.split()) == expected

@@ -1,0 +1,22 @@
+#!/bin/sh
+# Deploys kubernetes.yaml, and goes back if its release fails and that is safe. Only a good deploy exits with 0.
+status() { kubectl exec zconsensus-0 -- zconsensus status --config /etc/zconsensus/node.toml "$@"; }
+rollout() { kubectl rollout status statefulset/zconsensus --timeout="${TIMEOUT:-5m}"; }
+
+# With a member down, the rollout could stop a second one. Code 9 is a bad release, which this deploy may fix.
+status
+before=$?
+[ $before = 0 ] || [ $before = 9 ] || exit $before
+
+kubectl apply -f kubernetes.yaml || exit
+# A failed release that no other can replace is ready, so Kubernetes alone may miss it.
+rollout && status --wait --timeout 60 && exit 0
+
+status # says what is wrong, and what to do
+members=$(status --json)
+reports() { printf '%s' "$members" | grep -q "\"$1\":[\"[]"; }
+# Never go back to a bad release, or behind a migration that is not additive.
+if [ $before = 0 ] && reports failure && ! reports migrated && ! reports lacks; then
+    kubectl rollout undo statefulset/zconsensus && rollout
+fi
+exit 1
