@@ -252,9 +252,8 @@ class CertificateFileTests(SynchronousTestCase):
         self.assertIn("belongs to node-2, and this node is node-1", tls.refresh())
 
     def test_expiry_warning_starts_a_month_before_the_certificate_expires(self) -> None:
-        self.renew(days=365)
         tls = self.load()
-        self.time += 334 * DAY
+        self.time += (3650 - 31) * DAY
         self.assertEqual(tls.warning, "")
         self.time += 2 * DAY
         self.assertIn("expires in 28 days", tls.warning)
