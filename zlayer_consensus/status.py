@@ -186,6 +186,8 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param lacks: the non-additive migrations of the leading release that this one does not have.
     :param is_stale: whether it has never led, and lacks any migration of the leading release.
     :param adds: if so, its methods and fields that the leading release does not have.
+    :param resembles_leading: whether it differs from the leading release only in its source or label. A learner with
+        such a release reports the ``number`` of the leading one, unless its own is lower or has failed.
     :param seeks_leader: whether the member has not reached a leader since its start, or since it failed to take over.
     """
 
@@ -211,6 +213,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     lacks: tuple[str, ...] = ()
     is_stale: bool = False
     adds: tuple[str, ...] = ()
+    resembles_leading: bool = False
     seeks_leader: bool = False
 
     @property

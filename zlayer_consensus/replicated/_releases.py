@@ -68,6 +68,14 @@ class Release:
             lacks=self.lacks(known),
             is_stale=is_stale,
             adds=self._additions(known) if is_stale else (),
+            resembles_leading=self._resembles(known, leading.number),
+        )
+
+    def _resembles(self, known: Mapping[bytes, bytes], number: int) -> bool:
+        """Return whether the release with a number is another one that declares the same."""
+        prefix = RELEASE + self._definition.declared_hash.encode()
+        return any(
+            key.startswith(prefix) and key != self._key and int.from_bytes(known[key]) == number for key in known
         )
 
     def lacks(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:

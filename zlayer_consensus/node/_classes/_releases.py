@@ -88,8 +88,14 @@ class Releases(Part, OwnRelease):
         own = self._machine.release(self._me.identity.cluster_id)
         if own.failure and not self._config.probation:
             own = replace(own, failure="", failed_method="", failure_text="")
+        if own.resembles_leading and not (own.failure or 0 < own.number < own.leading) and self._is_learner():
+            own = replace(own, number=own.leading, is_on_probation=False)  # it never leads, so it would wait for ever
         unfit = self._failure or own.unfit or (self._obstacle if own.pending else "")
         return own if unfit == own.unfit else replace(own, unfit=unfit)
+
+    def _is_learner(self) -> bool:
+        membership, node_id = self._core.membership, self._me.node_id
+        return node_id in membership.members and node_id not in membership.all_voters and not self._core.leads
 
     def status(self) -> ReleaseStatus:
         """Return the release as it is reported. While the log is replayed, the state says nothing about its fitness."""
