@@ -169,6 +169,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param leading: the number of the release that runs commands; 0 in a new cluster.
     :param leading_since: the index in the log at which that release took over.
     :param pending: the names of the migrations that have not run. After a restore, ``on_new_cluster`` is among them.
+    :param non_additive: those of them that are not additive.
     :param is_migrating: whether this member is running them now.
     :param unfit: why the member runs no methods until somebody acts, such as the error of a migration; or empty.
     :param can_lead: whether the member is fit, has disk space, and is not stopping.
@@ -184,10 +185,12 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param failure_shares: the share of recent calls that have failed with this release, for methods above 1 %.
     :param recent_calls: the number of those calls, also for methods that have failed as often at other members.
     :param lacks: the non-additive migrations of the leading release that this one does not have.
-    :param is_stale: whether it has never led, and lacks any migration of the leading release.
+    :param is_stale: whether it lacks any migration of the leading release, and has never led. If it has to take over,
+        it stays stale until all voters have it.
     :param adds: if so, its methods and fields that the leading release does not have.
     :param resembles_leading: whether it differs from the leading release only in its source or label. A learner with
         such a release reports the ``number`` of the leading one, unless its own is lower or has failed.
+    :param unknown_methods: if it has led before, its methods that the leading release does not have.
     :param seeks_leader: whether the member has not reached a leader since its start, or since it failed to take over.
     """
 
@@ -215,6 +218,8 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     adds: tuple[str, ...] = ()
     resembles_leading: bool = False
     seeks_leader: bool = False
+    non_additive: tuple[str, ...] = ()
+    unknown_methods: tuple[str, ...] = ()
 
     @property
     def may_read(self) -> bool:

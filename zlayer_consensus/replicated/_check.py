@@ -154,9 +154,12 @@ class StateCopy:
         former = cbor.loads(known[CALLS]) if CALLS in known else {}
         calls = tuple(_changed_calls(former, machine.definition.types.call_shapes))
         tasks = sorted((key, each.call) for key, each in machine.records.stored_calls() if key.startswith(TASK))
-        non_additive = tuple(name for name in release.pending if name in machine.definition.non_additive)
         found = ReleaseCheck(
-            release.unfit, calls, release.pending, non_additive, tasks=PendingTasks(tuple(tasks), self._checksum)
+            release.unfit,
+            calls,
+            release.pending,
+            release.non_additive,
+            tasks=PendingTasks(tuple(tasks), self._checksum),
         )
         if found.error:
             return found

@@ -50,13 +50,15 @@ class Release:
         """Compare the release with a state. Whether it fits the application's data is not considered."""
         definition, known, leading = self._definition, records.releases, records.leading
         pending, trial = definition.pending_migrations(known), verdicts_in(known).trials.get(self.id)
-        lacked = self._lacked(known)
-        is_stale = bool(lacked) and self._key not in known
+        lacked, number = self._lacked(known), int.from_bytes(known.get(self._key, b""))
+        is_stale = bool(lacked) and not number
+        if self.id in verdicts_in(known).stale:
+            is_stale = bool(lacked) or number == leading.number
         is_restored = LEADING in known and leading.cluster_id != cluster_id
         _, failure, method, text = trial or Trial(0)
         return ReleaseStatus(
             id=self.id,
-            number=int.from_bytes(known.get(self._key, b"")),
+            number=number,
             leading=leading.number,
             leading_since=leading.since,
             pending=(*pending, *(["on_new_cluster"] if is_restored else [])),
@@ -67,7 +69,9 @@ class Release:
             failure_text=text,
             lacks=self.lacks(known),
             is_stale=is_stale,
-            adds=self._additions(known) if is_stale else (),
+            adds=self._additions(known) if is_stale and not number else (),
+            non_additive=tuple(name for name in pending if name in definition.non_additive),
+            unknown_methods=self._unknown_methods(known) if number else (),
             resembles_leading=self._resembles(known, leading.number),
         )
 
@@ -87,10 +91,12 @@ class Release:
         leading = _map_in(known, MIGRATIONS)
         return {name: each for name, each in leading.items() if name not in self._definition.migrations}
 
+    def _unknown_methods(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
+        return tuple(sorted(self._definition.types.call_shapes.keys() - _map_in(known, CALLS).keys()))
+
     def _additions(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
-        methods = self._definition.types.call_shapes.keys() - cbor.loads(known[CALLS]).keys()
         fields = (name for name in self._definition.cls._shape() if FIELD + name.encode() not in known)
-        return tuple(sorted([*methods, *fields]))
+        return tuple(sorted([*self._unknown_methods(known), *fields]))
 
     def _edited(self, known: Mapping[bytes, bytes]) -> str:
         for name, digest in self._definition.migration_hashes.items():
@@ -162,11 +168,12 @@ def _decode_verdicts(trials: bytes | None, others: bytes | None) -> Verdicts:
     return Verdicts(
         trials={release_id: Trial(*trial) for release_id, *trial in rows},
         shares={method: Sample(*each) for method, each in rest.get("shares", {}).items()},
+        stale=tuple(rest.get("stale", ())),
     )
 
 
 def judge(verdicts: Verdicts) -> bytes:
     """See :meth:`IEvaluatingMachine.judge`."""
     rows = [[release_id, *trial] for release_id, trial in verdicts.trials.items()]
-    rest = {"shares": {method: list(each) for method, each in verdicts.shares.items()}}
+    rest = {"shares": {method: list(each) for method, each in verdicts.shares.items()}, "stale": list(verdicts.stale)}
     return join_changes({TRIALS: cbor.dumps(rows), VERDICTS: cbor.dumps(rest)}, b"")

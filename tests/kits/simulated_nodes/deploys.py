@@ -73,6 +73,7 @@ class Database(Account, ReplicatedDatabase, name="account"):
 
 
 _MIGRATIONS: dict[str, tuple[Any, str]] = {
+    "notes": (lambda data: None, "CREATE TABLE notes (body)"),
     "cents": (
         lambda data: data["amounts"].update(cents=100 * data["amounts"]["euros"]),
         "ALTER TABLE amounts ADD cents INT; UPDATE amounts SET cents = 100 * euros",
@@ -88,8 +89,9 @@ _MIGRATIONS: dict[str, tuple[Any, str]] = {
 def release(base: type, *traits: Any) -> Any:
     """Return a subclass. A trait is ``bug``, the name of a migration, a class with methods, or any other word."""
     members: dict[str, Any] = {"HAS_BUG": "bug" in traits, "__module__": __name__}
-    for name in _MIGRATIONS.keys() & traits:
-        members |= {"migrations": {name: _MIGRATIONS[name][base is Database]}, "COLUMN": "cents", "FACTOR": 100}
+    members["migrations"] = {name: both[base is Database] for name, both in _MIGRATIONS.items() if name in traits}
+    if "cents" in traits or "rename" in traits:
+        members |= {"COLUMN": "cents", "FACTOR": 100}
     title = "_".join(getattr(each, "__name__", each) for each in (base, *traits))
     bases = (*(each for each in traits if isinstance(each, type)), base)
     made: Any = type(title, bases, members, name="account")

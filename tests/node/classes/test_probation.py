@@ -199,11 +199,6 @@ class ProbationTests(BankTestCase):
         self.assertTrue(self.deploy(self.one, Buggy, probation=0).is_leader)
         self.assertEqual(release_of(self.deploy(self.other, Buggy)).failure, "")
 
-    def test_failed_release_is_accepted_once_all_voters_have_it(self) -> None:
-        self.deploy_a_bug()
-        nodes = [self.restart(node_id, Buggy) for node_id in (self.other, self.old.node_id)]
-        self.cluster.until(lambda: all(node.metrics().ready for node in nodes))
-
     @pytest.mark.slow
     def test_release_whose_process_keeps_dying_gets_the_lead_three_times(self) -> None:
         for _ in range(3):
@@ -250,10 +245,10 @@ class MigrationTests(BankTestCase):
         self.cluster.result(self.old.remove_member(self.one))
         self.assertEqual(self.failures(Bank.deposit(2)), 0)
 
-    def test_failed_release_goes_on_leading_after_its_migration_and_is_not_ready(self) -> None:
+    def test_failed_release_goes_on_leading_after_its_migration_until_it_is_rolled_back(self) -> None:
         new = self.deploy(self.one, BuggyCents)
         self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 10)
-        self.assertEqual((new.is_leader, new.metrics().not_ready), (True, "its release has failed"))
+        self.assertEqual((new.is_leader, release_of(new).failed_method), (True, "deposit"))
         self.roll_back()
 
     def test_deploy_after_a_rollback_with_writes_needs_another_migration(self) -> None:

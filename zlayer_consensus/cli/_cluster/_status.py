@@ -154,7 +154,8 @@ def _not_passed(responses: Sequence[Response]) -> str:
         if (release := status.release) is None:
             continue
         # A release that a later one has replaced is never judged.
-        if release.is_on_probation and release.number >= release.leading:
+        is_replaced = release.number < release.leading or (release.is_stale and release.number != release.leading)
+        if release.is_on_probation and not is_replaced:
             return f"the release {release.id} to pass its probation"
         if status.role == "leader" and release.number != release.leading:
             return f"the release {release.id} to take over"

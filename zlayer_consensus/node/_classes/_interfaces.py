@@ -51,10 +51,12 @@ class Verdicts(NamedTuple):
 
     :param trials: the releases that are on probation or have failed, by their ids; the latest last.
     :param shares: by method, how often calls fail with releases that have passed.
+    :param stale: the ids of stale releases that have had to take over. They keep their low rank.
     """
 
     trials: Mapping[str, Trial]
     shares: Mapping[str, Sample]
+    stale: tuple[str, ...] = ()
 
 
 class ChangesTooLarge(Exception):

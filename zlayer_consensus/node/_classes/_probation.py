@@ -112,18 +112,27 @@ class Probation(Part):
         :param voters: the release of each other voter; None if that has not responded.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
-        former = [each for each in voters.values() if each and each.id != own.id and not each.unfit]
+        others = [each for each in voters.values() if each is None or each.id != own.id]
+        self._mark_stale(own.id, own.is_stale and bool(others))
         if self._config.probation:
             self._update_shares([self.with_shares(own), *voters.values()])
-        if not self._config.probation or all(each and each.id == own.id for each in voters.values()):
+        if not self._config.probation or not (others or own.failure):
             self._decide(own.id, None)
         elif not own.is_on_probation:
-            if former and own.leading and not own.number and not own.failure:
+            has_fallback = any(each is None or not each.unfit for each in others)
+            if has_fallback and own.leading and not own.number and not own.failure:
                 self._decide(own.id, Trial(1))  # it has won an election, so nobody has recorded a handover
         elif self.seconds_left() is None or own.number != own.leading:  # its migrations do not count
             self._ends = term, now + self._config.probation
         elif not self.seconds_left():
             self._decide(own.id, None)
+
+    def _mark_stale(self, release_id: str, is_stale: bool) -> None:
+        """Without the mark, a stale release would be the newest once it has taken over."""
+        latest = self._latest()
+        if is_stale != (release_id in latest.stale):
+            stale = [each for each in latest.stale if each != release_id] + [release_id] * is_stale
+            self._record(latest._replace(stale=tuple(stale[-_KEPT_TRIALS:])))
 
     def seconds_left(self) -> float | None:
         """Return for how long this member still leads on probation; None if it does not."""

@@ -75,9 +75,18 @@ MIGRATION_AWAITED: Final = ProblemKind(
     "migration_awaited",
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
-    "Commands wait, because what the older code wrote now could be lost.",
+    "Commands wait, because a migration that is not additive cannot be undone.",
     "wait until that member is back; or go on with the rollout or the rollback; or: zconsensus member remove",
-    ended="no longer waits for a member with a migration",
+    ended="no longer waits for another member",
+)
+METHODS_UNKNOWN: Final = ProblemKind(
+    "methods_unknown",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Commands of these methods fail with UnknownCall.",
+    "go on with the rollout or the rollback; a release that has led before takes over only with the last voter",
+    delay=60.0,
+    ended="no longer has methods that the leading release lacks",
 )
 SLOW_MIGRATION: Final = ProblemKind(
     "slow_migration",

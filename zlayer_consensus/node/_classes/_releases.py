@@ -25,13 +25,13 @@ from .._execution._replies import describe
 from .._processor_parts import ProcessorParts
 from ._interfaces import IEvaluatingMachine
 from ._probation import Probation
-from ._problems import DATABASE_DAMAGED, MIGRATION_AWAITED, RELEASE_FAILED, SLOW_MIGRATION, UNFIT
+from ._problems import DATABASE_DAMAGED, METHODS_UNKNOWN, MIGRATION_AWAITED, RELEASE_FAILED, SLOW_MIGRATION, UNFIT
 
 _POLL_SECONDS: Final = 0.25
 _REFRESH_SECONDS: Final = 5.0
 """How often the leader asks for the others' releases while no member has restarted, and none is better."""
 _DEFER_SECONDS: Final = 10.0
-"""For so long, a leader with a stale or failed release waits for a voter with another one to catch up."""
+"""For so long, a leader with a stale or failed release waits for a better voter to respond and to catch up."""
 _NEW, _PENDING, _NOT_FAILED, _SOUND, _MIGRATED = (1 << bit for bit in range(32, 37))
 """What adds to a rank: a release that has never led, pending migrations, a release that has not failed, sound data, and
 each non-additive migration. They exceed all numbers of releases."""
@@ -76,6 +76,9 @@ class Releases(Part, OwnRelease):
         self._attempted_at = -inf
         """When this node last tried to lead, unless that has succeeded."""
         self._has_led = False
+        self._irreplaceable_since: int | None = None
+        """The takeover of this member's failed release, once no voter was found that could replace it. The member then
+        stays ready until another release leads, since that one's member is not ready any sooner."""
         self._seen: object = None
         """The term, the last takeover and the trials, when :meth:`update` was last called at the leader."""
         self._is_on_probation = False
@@ -140,15 +143,17 @@ class Releases(Part, OwnRelease):
         own = self._own()
         if own.unfit:
             return "it runs no methods, because its release does not fit the data"
-        if own.failure and not (self.may_run_commands and self._is_alone()):
+        if own.failure and self._irreplaceable_since != own.leading_since:
             return "its release has failed"
         if own.is_stale and not own.may_read:
             return f"it lacks a migration that has run, so it cannot add {', '.join(own.pending + own.adds)}"
         if own.pending:
             return f"its migrations have not run yet: {', '.join(own.pending)}"
+        if own.is_stale:
+            return ""
         if own.is_on_probation and own.number == own.leading and self._config.probation and not self._has_led:
             return "its release is on probation at another member"
-        return "" if own.is_stale or 0 < own.number <= own.leading else "no member with its release has led yet"
+        return "" if 0 < own.number <= own.leading else "no member with its release has led yet"
 
     @property
     def is_leading(self) -> bool:
@@ -231,7 +236,14 @@ class Releases(Part, OwnRelease):
             yield Found(SLOW_MIGRATION, f"has been running the migrations {names} for {own.migration_seconds:.0f} s")
         if awaited := self._awaited():
             voters = " or ".join(f"node {each}" for each in awaited)
-            yield Found(MIGRATION_AWAITED, f"leads, but lacks {', '.join(own.lacks)}, which {voters} may have")
+            text = f"lacks {', '.join(own.lacks)}, which {voters} may have"
+            if not own.lacks:
+                text = f"does not run {', '.join(own.non_additive)}, since {voters} may have a better release"
+            yield Found(MIGRATION_AWAITED, f"leads, but {text}")
+        if own.unknown_methods and status.ready:
+            yield Found(
+                METHODS_UNKNOWN, f"has methods that the leading release lacks: {', '.join(own.unknown_methods)}"
+            )
 
     # The other members
 
@@ -240,16 +252,38 @@ class Releases(Part, OwnRelease):
         voters = sorted(self._core.membership.all_voters - {self._me.node_id})
         return {each: self._others[each].release if each in self._others else None for each in voters}
 
-    def _is_alone(self) -> bool:
-        """Return whether no voter with another release has responded."""
-        return all(each is None or each.id == self._own().id for each in self._voters().values())
+    def _may_be_better(self, other: ReleaseStatus | None) -> bool:
+        """Return whether a voter is silent, or reports a better release. It need not have caught up."""
+        own = self._own()
+        if other is None or other.unfit or other.id == own.id:
+            return other is None
+        return _rank(replace(other, failure=self._failure_of(other))) > _rank(own)
+
+    def _failure_of(self, other: ReleaseStatus) -> str:
+        trial = self._machine.verdicts().trials.get(other.id)
+        return trial.failure if trial and not other.skips_probation else ""
 
     def _awaited(self) -> list[int]:
-        """Return the voters that keep this leader from taking over, since they may have a migration that it lacks."""
+        """Return the voters that keep this leader from taking over, because of a non-additive migration.
+
+        They may have one that it lacks; or it is stale or has failed, and its own would exclude their release.
+        """
         own = self._own()
-        if not own.lacks or own.unfit or not self._stays():
+        would_exclude = bool(own.non_additive and (own.is_stale or own.failure))
+        if not (own.lacks or would_exclude) or own.unfit or not self._stays():
             return []
-        return [each for each, other in self._voters().items() if other is None or set(own.lacks) - set(other.lacks)]
+        return [
+            each
+            for each, other in self._voters().items()
+            if other is None or set(own.lacks) - set(other.lacks) or (would_exclude and self._may_be_better(other))
+        ]
+
+    def _check_replacement(self) -> None:
+        """Let this member become ready if its failed release has to lead. Otherwise no member might be."""
+        own = self._own()
+        able = (each for each in self._voters().values() if each and each.can_lead and not each.seeks_leader)
+        if own.failure and self.is_leading and not any(map(self._may_be_better, able)):
+            self._irreplaceable_since = own.leading_since
 
     def update(self) -> None:
         """Ask the others as soon as this node has begun to lead. Call this after entries were applied."""
@@ -281,9 +315,9 @@ class Releases(Part, OwnRelease):
         self.probation.is_counting = self.is_leading
         self._review()
         core, own, leads = self._core, self._own(), self._is_to_choose()
-        if self._is_asking or not (leads or own.pending):
+        if self._is_asking or not (leads or own.pending or (own.failure and self.is_leading)):
             return
-        about = core.term, leads, core.membership, own, self._machine.verdicts().trials
+        about = core.term, leads, core.membership, own, self._machine.verdicts().trials, self._responding()
         if about != self._asked_about or self._clock.seconds() >= self._ask_again_at:
             self._is_asking, self._asked_about = True, about
             _ = self._lifecycle.background(self._compare, "comparing releases")
@@ -314,6 +348,7 @@ class Releases(Part, OwnRelease):
             self._others = {each: reply[0] for each, (is_up, reply) in zip(others, replies, strict=True) if is_up}
             await self._lifecycle.sleep(0)  # the last call may have ended during a step
             self._obstacle = self._other_library() or self._full_disks()
+            self._check_replacement()
             self._ask_again_at = self._clock.seconds() + (_REFRESH_SECONDS if self._is_settled() else 0)
             if core.term == term and self._is_to_choose():
                 await self._choose_leader(applied)
@@ -338,12 +373,13 @@ class Releases(Part, OwnRelease):
         node_id = self._me.node_id if self._space.full else full[0]
         return f"its migration cannot run while the disk of node {node_id} is full"
 
+    def _responding(self) -> list[int]:
+        since = self._clock.seconds() - _REFRESH_SECONDS
+        return [each for each, peer in self._core.progress().items() if peer.last_contact > since]
+
     def _is_settled(self) -> bool:
         """Return whether only the restart of a member can call for another leader."""
-        own, now = self._own(), self._clock.seconds()
-        responding = [
-            each for each, peer in self._core.progress().items() if now - peer.last_contact < _REFRESH_SECONDS
-        ]
+        own, responding = self._own(), self._responding()
         releases = [self._others[each].release if each in self._others else None for each in responding]
         return self.is_leading and all(
             each is not None
@@ -354,13 +390,13 @@ class Releases(Part, OwnRelease):
 
     def _judged(self, other: ReleaseStatus) -> ReleaseStatus:
         """Return the release of another member as this node's state has it. The other may not have applied as much."""
-        own, trial = self._own(), self._machine.verdicts().trials.get(other.id)
-        failure = trial.failure if trial and not other.skips_probation else ""
+        own, failure = self._own(), self._failure_of(other)
         if other.id == own.id:
             return replace(own, failure=failure, damage=other.damage)
         if other.leading_since != own.leading_since:  # it has not applied the last deploy, or this node has not
             number, failure = other.number or own.number, failure or own.failure
-            return replace(other, number=number, pending=(), failure=failure, lacks=own.lacks, is_stale=own.is_stale)
+            is_stale = own.is_stale or other.is_stale
+            return replace(other, number=number, pending=(), failure=failure, lacks=own.lacks, is_stale=is_stale)
         return replace(other, failure=failure)
 
     def rank_voters(self) -> Mapping[int, int]:
@@ -409,17 +445,16 @@ class Releases(Part, OwnRelease):
             self._changed()
 
     def _defers(self) -> bool:
-        """Return whether this leader should not take over yet, since a better voter may only have to catch up.
+        """Return whether this leader should not take over yet, since a better voter may be about to return.
 
-        That is usual after an election. A stale release that took over would be the newest from then on.
+        That is usual after an election. A voter then has to catch up, and may miss a request.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         if not (own.is_stale or own.failure) or own.unfit or self.is_leading:
             return False
         if self._defers_until[0] != term:
             self._defers_until = term, now + _DEFER_SECONDS
-        others = (each for each in self._voters().values() if each and not each.unfit)
-        return now < self._defers_until[1] and any(each.id != own.id for each in others)
+        return now < self._defers_until[1] and any(map(self._may_be_better, self._voters().values()))
 
     def _can_free_space(self, node_id: int, other: ReleaseStatus) -> bool:
         """Return whether a voter with a full disk would run commands that free space, while this leader is unfit."""

@@ -85,6 +85,7 @@ def _without_methods(leader: Status, members: list[Status]) -> str:
         if own.id != leading.id and (own.failure or own.is_stale or own.lacks or _needs_operator(member, members)):
             continue
         is_better = own.number > leading.number or (leading.failure and not own.failure)
+        is_better = is_better or (leading.is_stale and own.id != leading.id)
         if not own.may_read or is_better or leading.number != leading.leading:
             return f"node {member.node_id} is not ready, with node {leader.node_id} as its leader: {own.unfit or own}"
     return ""
@@ -318,6 +319,9 @@ class Calm:
             seconds += 2.0  # the leader repeats a part of a snapshot that was lost or refused
         if self._workload.is_class:
             seconds += 1.0  # the leader compares the releases of the members, and checks whether the disks have space
+            releases = [each.release for each in self._metrics() if each.release]
+            if any(each.is_stale or each.failure for each in releases):
+                seconds += 10.0  # such a leader waits for a voter that is down
         if self._context.release:
             seconds += 1.0  # the members compare their states, so that the feature levels can rise
         return seconds

@@ -1,0 +1,121 @@
+"""Tests for stale, failed and untried releases that have to lead, because better voters are silent or gone."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of
+from zlayer_consensus.errors import DeadlineExceeded
+from zlayer_consensus.node import Trial
+
+
+class Notes:
+    @zc.command
+    def note(self) -> None:
+        pass
+
+
+class FieldsTests(DeployTestCase):
+    def leave_alone(self, *traits: Any) -> zc.ConsensusNode:
+        """Crash node 1, and start the others with a release; return their leader."""
+        self.cluster.settle()
+        self.kill(1)
+        for node_id in (2, 3):
+            self.install(node_id, *traits, kill=True)
+        return self.cluster.leader()
+
+    def assert_runs_commands_after_ten_seconds(self, leader: zc.ConsensusNode) -> None:
+        call = leader.propose(Account.pad(0), timeout=20)
+        self.cluster.run(9, step=0.1)
+        self.assertNoResult(call)
+        self.cluster.result(call, 3)
+
+    def assert_does_not_migrate(self, leader: zc.ConsensusNode, *traits_of_better: Any) -> None:
+        self.cluster.run(11, step=0.1)
+        self.cluster.error(leader.propose(Account.pad(0), timeout=1), DeadlineExceeded)
+        self.assertIn("does not run cents, since node 1 may", problems_of(leader, "migration_awaited")[""])
+        self.propose(Account.deposit(1), self.deploy(1, *traits_of_better))
+        self.assertEqual((self.nodes[1].is_leader, release_of(leader).pending), (True, ("cents",)))
+
+    def ready(self) -> list[int]:
+        self.cluster.run(2, step=0.05)
+        return sorted(node_id for node_id, node in self.nodes.items() if node.metrics().ready)
+
+    def test_failed_release_waits_for_a_silent_voter_is_ready_without_it_and_hands_over_when_it_returns(self) -> None:
+        self.deploy_a_bug(2)
+        self.assert_runs_commands_after_ten_seconds(self.leave_alone("bug"))
+        self.assertEqual((self.ready(), self.query(Account.echo(b"x"), self.cluster.followers()[0])), ([2, 3], b"x"))
+        self.install(1)
+        self.assertEqual(self.ready(), [1])
+        self.propose(Account.deposit(1))
+
+    def test_failed_release_runs_no_migration_while_a_voter_is_silent_and_forwards_queries(self) -> None:
+        processor: Any = parts(self.nodes[1]).processor
+        processor.release.probation._decide(release_of(self.install(2, "cents")).id, Trial(3, "it has crashed"))
+        self.cluster.run(0.5)
+        self.assert_does_not_migrate(self.leave_alone("cents"))
+        self.assertEqual(self.query(Account.balance(), self.nodes[2]), 11)
+
+    def test_new_release_has_its_probation_while_a_voter_is_silent_and_passes_it(self) -> None:
+        leader = self.leave_alone("good")
+        self.propose(Account.deposit(1))
+        self.assertTrue(release_of(leader).is_on_probation)
+        self.cluster.run(30, step=0.2)
+        self.assertEqual((self.ready(), release_of(leader).is_on_probation), ([2, 3], False))
+
+    def test_failure_stays_when_all_voters_have_the_release_until_one_accepts_it(self) -> None:
+        self.deploy_a_bug(2)
+        self.install(3, "bug")
+        self.assertEqual(self.ready(), [1])
+        self.install(1, "bug")
+        self.assertEqual(self.ready(), [1, 2, 3])
+        self.assertTrue(all(problems_of(node, "release_failed") for node in self.nodes.values()))
+        self.install(1, "bug", probation=0)
+        self.assertEqual(self.ready(), [1, 2, 3])
+        self.assertFalse(any(problems_of(node, "release_failed") for node in self.nodes.values()))
+
+    def test_second_member_is_never_ready_while_its_release_fails_and_is_replaced(self) -> None:
+        first = self.deploy(2, "bug")
+        ready = self.install(3, "bug").wait.ready(timeout=3)
+        self.cluster.run(1)
+        self.failures(first.propose(Account.deposit(1)) for _ in range(5))
+        self.cluster.error(ready, DeadlineExceeded)
+
+    def test_failed_release_is_ready_after_its_migration_until_a_correction_leads(self) -> None:
+        self.deploy_a_bug(2, "cents")
+        self.assertEqual(self.ready(), [1, 2, 3])
+        self.install(3, "cents")
+        self.assertEqual(self.ready(), [1, 3])
+
+    def test_member_with_an_earlier_release_is_ready_and_names_the_methods_that_do_not_work(self) -> None:
+        for node_id, traits in ((2, [Notes]), (2, []), (3, ["later"]), (2, [Notes])):
+            self.deploy(node_id, *traits, probation=0)
+            self.propose(Account.deposit(1))
+        self.cluster.error(self.nodes[2].propose(Notes.note()), zc.UnknownCall)
+        found = [problems_of(self.nodes[each], "methods_unknown") for each in (1, 2, 3)]
+        self.assertEqual(found, [{}, {"": "has methods that the leading release lacks: note"}, {}])
+
+
+class DatabaseTests(FieldsTests):
+    """Only SQL has additive migrations, and without one a stale release waits for every voter."""
+
+    base = Database
+
+    def test_stale_release_waits_for_a_silent_voter_and_keeps_its_low_rank(self) -> None:
+        self.deploy(1, "notes", probation=0)
+        self.assert_runs_commands_after_ten_seconds(self.leave_alone("stale"))
+        self.assertEqual(self.ready(), [2, 3])
+        term, better = self.cluster.leader().term, self.install(1, "notes")
+        self.assertEqual((self.ready(), better.is_leader, better.term), ([1, 2, 3], True, term + 1))
+
+    def test_stale_release_is_an_ordinary_one_once_all_voters_have_it(self) -> None:
+        self.deploy(1, "notes", probation=0)
+        self.assert_runs_commands_after_ten_seconds(self.leave_alone("stale"))
+        self.install(1, "stale")
+        self.assertEqual((self.ready(), release_of(self.nodes[2]).is_stale), ([1, 2, 3], False))
+
+    def test_stale_release_runs_no_migration_while_a_voter_is_silent(self) -> None:
+        self.deploy(1, "notes", probation=0)
+        self.assert_does_not_migrate(self.leave_alone("cents"), "notes")
