@@ -2,10 +2,12 @@
 
 import ast
 import importlib
+import pkgutil
 import re
 import subprocess
 import sys
 import zipfile
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -195,6 +197,21 @@ class ConventionTests(SynchronousTestCase):
                 ):
                     missing.append(f"{path}:{node.lineno} {node.name}")
         self.assertEqual(missing, [])
+
+    def test_docstring_of_each_package_has_a_map_of_exactly_its_modules(self) -> None:
+        """A line of a map is a hyphen, some names, a colon, and what those modules are for."""
+        wrong = {}
+        for path, tree in modules(PACKAGE).items():
+            if path.endswith("__init__.py"):
+                rows = re.findall(r"(?m)^- (``[^:]*``):", ast.get_docstring(tree) or "")
+                present = {each.name for each in pkgutil.iter_modules([str((ROOT / path).parent)])}
+                if difference := present ^ set(re.findall(r"\w+", " ".join(rows))):
+                    wrong[path] = difference
+        self.assertEqual(wrong, {})
+
+    def test_no_folder_of_the_node_has_more_than_15_modules(self) -> None:
+        sizes = Counter(each.parent.name for each in (PACKAGE / "node").rglob("*.py") if each.stem != "__init__")
+        self.assertEqual({name: size for name, size in sizes.items() if size > 15}, {})
 
     def test_packages_list_their_exports_in_all(self) -> None:
         """Every package that exports something lists it in ``__all__``, and everything listed is there."""

@@ -1,1 +1,4 @@
-"""What a client may do, and how much of it."""
+"""What a client may do, and how much of it.
+
+- ``rights``, ``admission``: who may do what, and the limits on time, slots and memory.
+"""

@@ -1,1 +1,9 @@
-"""Serialization of values: canonical CBOR, plain Python values, and declared types."""
+"""Serialization of values: canonical CBOR, plain Python values, and declared types.
+
+- ``cbor``, ``json``: the two formats, read strictly.
+- ``plain``, ``typed``: an application's values, without and with declared types.
+- ``annotations``, ``models``, ``times``: what those need for annotations, for pydantic, and for times.
+- ``raft_types``, ``shapes``, ``refusals``: an application's types, their descriptions as data, and its errors.
+- ``calls``, ``method_calls``, ``live_queries``: the messages of clients.
+- ``validation``, ``checked``: checks of what programs have written, and of what people have.
+"""

@@ -2,26 +2,12 @@
 
 A route either gets the head and the body of a request directly, or passes the request on to twisted.web.
 
-``_server``
-    an incoming HTTP/1 connection: a state machine that enforces the limits.
-``_parser``
-    parses requests with httptools.
-``_channel``
-    runs twisted.web's requests and resources on such a connection.
-``_site``
-    what the connections of a listener share: limits, routes, slots, budgets and counters.
-``_headers``
-    the head of a request, and a complete response.
-``_policy``, ``_api``
-    what the daemon and applications need to write routes: policies, options, JSON bodies and errors.
-``_streams``
-    responses that are written in parts.
-``_pool``
-    outgoing connections: endpoints with or without TLS, and pools that keep connections alive.
-``_resolver``
-    non-blocking host name resolution.
-``_treq``
-    a treq client without the parts that nodes and their clients do not need.
+- ``_server``, ``_parser``, ``_headers``: an incoming HTTP/1 connection, which enforces the limits, and its messages.
+- ``_channel``: runs twisted.web's requests and resources on such a connection.
+- ``_site``: what the connections of a listener share: limits, routes, slots, budgets and counters.
+- ``_policy``, ``_api``, ``_streams``: what routes are written with: policies, options, JSON, and responses in parts.
+- ``_pool``, ``_resolver``, ``_treq``: outgoing connections, the lookup of their names, and a small treq client.
+- ``_congestion``: BBR for single sockets.
 """
 
 from .._util.exports import lazy_exports

@@ -1,1 +1,7 @@
-"""Small helpers that several packages share. None of them knows Raft, the node or a protocol."""
+"""Small helpers that several packages share. None of them knows Raft, the node or a protocol.
+
+- ``clock``, ``monotonic``, ``backoff``, ``histogram``: time.
+- ``addresses``, ``node_ids``, ``text``, ``variables``: names and texts.
+- ``descriptors``, ``sync``, ``threads``: the operating system.
+- ``exports``, ``functions``, ``version``: lazy imports, checks of an application's functions, and our version.
+"""

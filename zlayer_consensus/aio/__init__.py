@@ -1,6 +1,11 @@
 """Clients and an embedded node for asyncio programs.
 
 ``__init__.pyi`` lists the public names. Each is loaded when it is first used, so a client does not import the node.
+
+- ``_node``: the embedded node.
+- ``_application``, ``_cluster``: the client of an application, and the base of all clients.
+- ``_client``, ``_coordination``: the client of the store, and its watches, leases and locks.
+- ``_calls``, ``_member_calls``: the calls that nodes and clients share.
 """
 
 from .._util.exports import lazy_exports

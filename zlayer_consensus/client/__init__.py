@@ -1,29 +1,14 @@
 """Clients for Twisted programs: :class:`ClusterClient` for any cluster, and :class:`ApplicationClient` for your own.
 
 The clients of the key-value store are in :mod:`zlayer_consensus.kv`. All clients, also those of ``blocking`` and
-``aio``, run these coroutines, which do no I/O and import nothing of Twisted:
+``aio``, run the same coroutines, which do no I/O and import nothing of Twisted.
 
-``_cluster_calls``, ``_application_calls``
-    the calls for administration, and those of an application.
-``_calls``, ``_batches``
-    the commands and queries of any application as bytes, and the requests that they share.
-``_sessions``
-    numbers the writes, so that none is applied twice.
-``_members``, ``_retries``
-    finds the leader, chooses the member for each request, and retries.
-``_caller``, ``_responses``
-    a single request to a single node, and the errors in its response.
-``_settings``
-    finds the addresses and credentials in the environment.
-``_driver``, ``_waiting``
-    what they need of a driver, which supplies connections and time.
-
-The drivers:
-
-``_treq``, ``_deferreds``
-    for Twisted. ``_cluster``, ``_application`` and ``_json`` are the clients that use it.
-``_blocking``, ``_asyncio``
-    for threads and for asyncio. They share ``_sockets`` and ``_names``.
+- ``_cluster``, ``_application``, ``_json``: the clients for Twisted, and that of the command line.
+- ``_cluster_calls``, ``_application_calls``, ``_live_queries``: the calls for administration, and for an application.
+- ``_calls``, ``_batches``: commands and queries as bytes, and the requests that they share.
+- ``_members``, ``_caller``: finding the leader and retrying, and a single request to a single node.
+- ``_settings``: finds the addresses and credentials in the environment.
+- ``_drivers``: connections and time.
 """
 
 from .._util.exports import lazy_exports

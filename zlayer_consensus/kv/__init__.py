@@ -2,6 +2,13 @@
 
 An embedding application can use it as well: run :data:`APPLICATION`, and use a :class:`LocalClient`. Every protocol
 uses the store through one service, which checks rights, proposes commands, and serves reads and watches.
+
+- ``_client``: the clients for Twisted.
+- ``_application``, ``_setup``, ``_reports``: the store as an application, and what it adds to its node.
+- ``_calls``, ``_routes``, ``_etcd``: the protocols: our own, that for ``curl``, and etcd's.
+- ``_service``, ``_reads``, ``_watches``: the service.
+- ``_state``: the state machine.
+- ``_model``, ``_commands``, ``_plain``, ``_validation``: requests and results, their encoding and their limits.
 """
 
 from .._util.exports import lazy_exports

@@ -1,15 +1,11 @@
 """How nodes call each other: the contract of a transport, the messages and their encoding, and the transports.
 
-``interfaces``
-    the contract: :class:`INetwork` calls peers, :class:`IRaftService` is called by them.
-``_messages``, ``_endpoints``, ``_codec``, ``_entries``, ``_errors``
-    the messages, and their form on the wire, which is the same for every transport.
-``stream``
-    both ends of a connection that carries many calls at once, for any transport that delivers bytes in order.
-``http``
-    the transport over HTTP: one request per call, or a stream that is upgraded from a request.
+To add a transport, add a package here. ``docs/howto/transports.rst`` shows how to write one.
 
-To add a transport, add a package next to ``http``. ``docs/howto/transports.rst`` shows how to write one.
+- ``_interfaces``: the contract: :class:`INetwork` calls peers, and :class:`IRaftService` is called by them.
+- ``_messages``, ``_endpoints``, ``_codec``, ``_entries``, ``_errors``: the messages, and their form on any wire.
+- ``_stream``: both ends of a connection that carries many calls at once.
+- ``_http``, ``quic``: the transports.
 """
 
 from .._util.exports import lazy_exports

@@ -1,4 +1,19 @@
-"""The node: connects the algorithm, the stores and the network on a reactor."""
+"""The node: connects the algorithm, the stores and the network on a reactor.
+
+- ``_node``, ``_administration``, ``_read_calls``, ``_wait``: ``ConsensusNode``, the interface for an application.
+- ``_server_interface``, ``_raft_service``: the interfaces for servers, and for the other members.
+- ``_runtime``, ``_parts``: starting and stopping, and connecting the parts.
+- ``_processors``, ``_processor_parts``: the choice of a processor, and the parts that it gets.
+- ``_classes``, ``_state_machine``: the two processors, which execute commands and queries.
+- ``_peer_requests``: passes the requests of other members to the parts.
+- ``_health``: readiness, status and problems.
+- ``_reads``, ``_snapshots``: linearizable reads and live queries; taking and sending snapshots.
+- ``_writes``: the path of a command.
+- ``_execution``: the contract of a processor.
+- ``_state``, ``_members``: the applied state, and the other members.
+- ``_driver``: gives input to the core, and executes its effects.
+- ``_base``, ``_application``: what every part uses, and what a program gives to its node.
+"""
 
 from .._util.exports import lazy_exports
 

@@ -24,9 +24,14 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
     probe, replicate  --- the entries are purged ------>  snapshot
     snapshot          --- the transfer ends or fails -->  probe
 
-``_core`` checks each input and passes it to a function in ``_election``, ``_follower``, ``_leader``, ``_reads`` or
-``_reconfiguration``. ``docs/internals/raft.rst`` lists the differences from the paper, and
-``tests/raft/transcripts`` has examples.
+``docs/internals/raft.rst`` lists the differences from the paper, and ``tests/raft/transcripts`` has examples.
+
+- ``_core``, ``_effects``, ``_state``: the inputs, the outputs, and the state between them.
+- ``_election``, ``_failover``, ``_follower``: campaigning and following.
+- ``_leader``, ``_replication``, ``_thrifty_replication``, ``_progress``: leading.
+- ``_reads``, ``_reconfiguration``, ``_elapsed``: read indexes, changes of membership, and the cluster time.
+- ``_membership``, ``_quorum``, ``_non_members``, ``_run_id``: who counts.
+- ``_log``, ``_messages``, ``_types``: the data.
 """
 
 from .._util.exports import lazy_exports

@@ -1,4 +1,12 @@
-"""Classes with commands and queries: their definition, running their methods, fields and timers."""
+"""Classes with commands and queries: their definition, running their methods, fields and timers.
+
+- ``_class``, ``_methods``, ``_schedules``, ``_running``: what an application is written with.
+- ``_definition``, ``_dropped_calls``: what follows from a class, and its mistakes.
+- ``_machine``, ``_draft``, ``_records``, ``_tasks``: its state machine, wherever the data is.
+- ``_fields``: data in fields.
+- ``_releases``, ``_sources``: releases, and the modules that belong to one.
+- ``_check``, ``_listing``: for operators: trying a release on a backup, and listing stored calls.
+"""
 
 from .._util.exports import lazy_exports
 

@@ -1,4 +1,11 @@
-"""Storage contracts, and the memory and file backends."""
+"""Storage contracts, and the memory and file backends.
+
+- ``_interfaces``, ``_verified``: the contracts, and the check of a state machine against them.
+- ``_log``, ``_snapshots``, ``_consistency``: the two stores, and whether they belong together.
+- ``_function_machine``: a state machine made of a state and a function.
+- ``_offline``: tools for stopped nodes.
+- ``_files``, ``_memory_files``, ``_file_operations``, ``_executor``: file systems, and where their blocking calls run.
+"""
 
 from .._util.exports import lazy_exports
 

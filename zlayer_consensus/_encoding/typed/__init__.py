@@ -4,6 +4,11 @@ One replica encodes a value, and others decode it. So a codec returns exactly wh
 every container, or refuses to encode it: an entry that cannot be decoded would stop every node that applies it, and a
 snapshot that cannot be loaded is lost data. Commands and results have three codecs: for raw bytes, for plain values,
 and for declared types. A state has :class:`StateCodec`, which works in slices.
+
+- ``_declared``, ``_forms``: from annotations to the objects that convert one type each.
+- ``_state``, ``_slices``: values of any size, in steps.
+- ``_json``: values as JSON.
+- ``_equality``, ``compare``: one encoding for equal values, and the comparison of a value with its copy.
 """
 
 from __future__ import annotations

@@ -1,1 +1,7 @@
-"""The HTTP interface for clients and administrators; docs/reference/http-api.rst describes it."""
+"""The HTTP interface for clients and administrators; docs/reference/http-api.rst describes it.
+
+- ``_resource``, ``_mount``: the root resource, at its own listener or in another site.
+- ``_host``: what an application can add.
+- ``_clients``, ``_monitoring``, ``_admin``, ``_data``, ``_backup``, ``_page``: the routes.
+- ``_web``: what all routes share.
+"""

@@ -1,1 +1,6 @@
-"""The HTTP transport: ``_client`` calls peers over kept-alive connections, ``_service`` serves their requests."""
+"""The transport over HTTP: one request for each call, or a stream that is upgraded from a request.
+
+- ``_client``, ``_stream_network``: calling peers, with single requests or with streams.
+- ``_service``, ``_resource``, ``_server``: receiving their calls.
+- ``_headers``, ``_upgrade``: what both sides agree on.
+"""

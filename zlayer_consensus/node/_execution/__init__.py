@@ -1,1 +1,7 @@
-"""The contract for executing commands and queries, and what its two implementations share."""
+"""The contract for executing commands and queries, and what its two implementations share.
+
+- ``_processor``: the contract.
+- ``_proposal``, ``_queries``, ``_replies``: a command, a query, and their outcomes.
+- ``_runner``, ``_large_calls``, ``_command_check``: running the application's methods, constructors and checks.
+- ``_timers``, ``_method_counts``: the entries at which timers fire, and the statistics of methods.
+"""

@@ -1,1 +1,7 @@
-"""The members: their addresses and identities, calls to them, joining them, and changes of membership."""
+"""The members: their addresses and identities, calls to them, joining them, and changes of membership.
+
+- ``_bootstrap``: creating or joining a cluster.
+- ``_admin``, ``_operations``: changes of membership, and transfers of leadership.
+- ``_peers``, ``_address_book``, ``_run_ids``: calls to the others, their addresses, and their identities.
+- ``_leader_probe``, ``_self_check``: whether the leader still runs, and whether this node can be reached.
+"""

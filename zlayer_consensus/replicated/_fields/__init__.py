@@ -1,4 +1,12 @@
-"""The state of a class with fields: encoded values, one for each field, and one for each item of a collection."""
+"""The state of a class with fields: encoded values, one for each field, and one for each item of a collection.
+
+- ``_machine``, ``_workspace``: the applied state, and the leader's copy.
+- ``_view``, ``_watch``, ``_read_sets``: the instance that a call gets, and what it has written and read.
+- ``_stand_in``, ``_tables``, ``_sequences``: the collections in that instance.
+- ``_store``, ``_changes``, ``_codec``: the encoded fields, their changes, and their conversion.
+- ``_shapes``, ``_migration``: types that change.
+- ``_pages``: the fields for an operator.
+"""
 
 from ._changes import describe_changes
 from ._machine import FieldsMachine

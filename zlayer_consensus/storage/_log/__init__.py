@@ -1,5 +1,9 @@
 """The log store: entries, term and vote; in memory and in segment files.
 
-``docs/internals/storage-format.rst`` describes the files. ``_store`` is the file-backed store, ``_writer`` its
-blocking half, and ``recovery`` opens an existing log.
+``docs/internals/storage-format.rst`` describes the files.
+
+- ``_store``, ``_memory``, ``index``: the store on files, that in memory, and the rules of both.
+- ``_writer``, ``_packing``, ``_segment_files``: the blocking half of the store on files.
+- ``recovery``, ``scan``, ``verify``: opening, reading and checking a log.
+- ``segment``, ``record``, ``identity``, ``run_ids``: the formats.
 """

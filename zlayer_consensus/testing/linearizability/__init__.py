@@ -11,6 +11,10 @@ Record operations with :class:`History`, and pass them to :func:`check` with a :
         raise AssertionError(verdict.text())
 
 :func:`timeline` draws counterexamples as a web page.
+
+- ``_history``, ``_model``, ``_registers``, ``_versioned``: operations, and the models of what they do.
+- ``_check``, ``_search``: the search for an order.
+- ``_minimize``, ``_closure``, ``_counterexample``, ``_timeline``: reducing and explaining a violation.
 """
 
 from __future__ import annotations

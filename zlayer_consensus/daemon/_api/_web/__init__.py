@@ -1,1 +1,6 @@
-"""What all routes share: routing, authentication, errors and streamed responses."""
+"""What all routes share: routing, authentication, errors and streamed responses.
+
+- ``_router``, ``_routes``, ``_route_types``: finding a route, and declaring one.
+- ``_access``, ``_browsers``: authentication and rights, and the refusal of cross-site requests.
+- ``_errors``, ``_streams``: responses for errors, and those without an end.
+"""

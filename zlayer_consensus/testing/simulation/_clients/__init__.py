@@ -1,1 +1,4 @@
-"""The simulated clients, and the checks of the responses that they get."""
+"""The simulated clients, and the checks of the responses that they get.
+
+- ``_workload``, ``_client``, ``_history``: all clients, one of them, and the record of their requests.
+"""

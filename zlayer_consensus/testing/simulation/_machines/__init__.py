@@ -1,1 +1,5 @@
-"""The simulated machines, and what is observed between them."""
+"""The simulated machines, and what is observed between them.
+
+- ``_cluster``, ``_host``: all machines, and one of them.
+- ``_traffic``, ``_working_time``: the observers of their messages, and of the cluster time.
+"""
