@@ -22,6 +22,7 @@ from twisted.internet.endpoints import HostnameEndpoint
 from twisted.internet.error import DNSLookupError
 from twisted.internet.interfaces import (
     IAddress,
+    IDelayedCall,
     IHostnameResolver,
     IHostResolution,
     IProtocol,
@@ -229,6 +230,7 @@ class NamedEndpoint:
         attempts: list[Deferred[IProtocol]] = []
         connecting: Deferred[IProtocol] = Deferred(lambda _: attempts[0].cancel())
         known = self._names.addresses(self._host)
+        timer: IDelayedCall
 
         def attempt() -> None:
             attempts.append(self._endpoint.connect(factory))
