@@ -209,11 +209,11 @@ groups:
           runbook: "An exception in the application (docs/howto/troubleshooting.rst)"
 
       - alert: ZconsensusTasksStuck
-        expr: max by (job, subject) (zconsensus_problem{kind=~"tasks_fail|task_hangs"}) == 1
+        expr: max by (job, subject) (zconsensus_problem{kind=~"tasks_fail|tasks_late|task_hangs"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Tasks of {{ $labels.subject }} of {{ $labels.job }} keep failing, or hang"
+          summary: "Tasks of {{ $labels.subject }} of {{ $labels.job }} keep failing, are late, or hang"
           runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusScheduleAhead
@@ -232,11 +232,11 @@ groups:
           runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusTooManyCommands
-        expr: max by (job) (zconsensus_problem{kind="too_many_commands"}) == 1
+        expr: max by (job) (zconsensus_problem{kind=~"too_many_commands|too_many_queries"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The leader of {{ $labels.job }} keeps refusing commands, because it cannot run them in time"
+          summary: "A member of {{ $labels.job }} keeps refusing calls, because it cannot run them in time"
           runbook: "Overload (docs/reference/limits.rst)"
 
       - alert: ZconsensusMethodHangs

@@ -13,6 +13,7 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from zlayer_consensus.errors import DeadlineExceeded, Overloaded
+from zlayer_consensus.replicated._draft import Draft
 
 RUNS: list[float] = []
 
@@ -27,6 +28,16 @@ class Work(zc.Replicated):
         spend(seconds)
         self.done += 1
         return self.done
+
+    @zc.command
+    def enqueue(self, count: int) -> None:
+        for _ in range(count):
+            self._mail.enqueue()
+
+    @zc.task(concurrency=200)
+    @staticmethod
+    def _mail() -> None:
+        pass
 
     @zc.query
     def count(self, seconds: float = 0) -> int:
@@ -70,7 +81,7 @@ class OverloadTests(ClassTestCase):
 
     def fill_queue(self) -> list[Deferred[Any]]:
         calls = [self.leader.propose(Work.run(0.5), retry=False, timeout=60) for _ in range(40)]
-        self.cluster.run(1.6)
+        self.cluster.run(2.6)
         return calls
 
     def test_command_is_refused_at_once_only_if_its_own_timeout_is_too_short(self) -> None:
@@ -99,11 +110,58 @@ class OverloadTests(ClassTestCase):
         link.reply_loss = 0
         self.assertEqual(self.cluster.result(call, 10), 42)
 
-    def test_end_of_a_task_is_not_refused(self) -> None:
+    def test_command_of_an_operator_is_not_refused(self) -> None:
         calls = self.fill_queue()
-        ending = Work._zconsensus_end_task("_mail", b"", 0, b"", "")
-        self.cluster.error(self.leader.propose(ending, retry=False), DeadlineExceeded)
+        cancelling = Work._zconsensus_change_timer("anna", "cancel", "")
+        self.cluster.error(self.leader.propose(cancelling, retry=False), DeadlineExceeded)
         self.assertEqual(self.outcomes(calls), {"ok": 40})
+
+    def test_tasks_start_and_end_before_the_commands_that_wait(self) -> None:
+        calls = [self.leader.propose(Work.enqueue(20), retry=False), *self.fill_queue()]
+        self.assertEqual((calls[0].called, self.leader.metrics().tasks), (True, {}))
+        self.assertEqual(self.outcomes(calls), {"ok": 41})
+
+    def test_tasks_leave_half_of_the_time_to_commands_that_wait(self) -> None:
+        evaluate = Draft.evaluate
+
+        def slow_evaluate(*arguments: Any) -> Any:
+            evaluation = evaluate(*arguments)
+            spend(0.1)  # only for commands that have spent nothing
+            return evaluation
+
+        self.patch(Draft, "evaluate", slow_evaluate)
+        self.propose(Work.enqueue(60))
+        calls = [self.leader.propose(Work.run(0.02), timeout=60) for _ in range(150)]
+        self.cluster.run(3, step=0.002)
+        self.assertIn(len(RUNS), range(65, 90))
+        self.assertEqual(self.outcomes(calls), {"ok": 150})
+
+    def test_task_whose_start_cannot_be_recorded_is_reported_until_it_starts(self) -> None:
+        self.cluster.settle()
+        let_through = self.hold_changes(self.leader.machine)
+        let_through(1)
+        self.propose(Work.enqueue(1))
+        self.cluster.run(25, step=0.05)
+        self.assertEqual(list(problems_of(self.leader, "tasks_late")), ["_mail"])
+        let_through(100)
+        self.cluster.run(0.5)
+        self.assertEqual(problems_of(self.leader, "tasks_late"), {})
+
+    def test_slow_calls_get_no_later_burst_of_their_method_refused(self) -> None:
+        for _ in range(5):
+            self.propose(Work.run(1))
+        self.assertEqual(self.outcomes([self.leader.propose(Work.run(0.001)) for _ in range(200)]), {"ok": 200})
+
+    def test_cost_of_a_method_is_forgotten_after_a_while(self) -> None:
+        for _ in range(5):
+            self.propose(Work.run(1))
+        self.cluster.run(20, step=0.05)
+        self.assertEqual(self.outcomes([self.leader.propose(Work.run(each)) for each in [3, *[0] * 50]]), {"ok": 51})
+
+    def test_refusals_at_the_limits_of_a_node_are_reported(self) -> None:
+        node = self.start(Work, 1, max_pending_proposals=5, _max_pending_reads=5)
+        self.outcomes([each for _ in range(6) for each in (node.propose(Work.run(0)), node.query(Work.count()))])
+        self.assertTrue(problems_of(node, "too_many_commands") and problems_of(node, "too_many_queries"))
 
     def test_command_that_finds_the_queue_empty_runs_however_slow_its_method_has_been(self) -> None:
         for _ in range(5):

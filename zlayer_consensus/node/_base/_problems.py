@@ -18,6 +18,7 @@ from ._events import one_line
 from ._local_member import LocalMember
 from ._log_limit import LogLimit
 
+_REFUSALS_SHOWN: Final = 60.0
 _REPEAT_ERRORS: Final = 600.0
 _REPEAT_WARNINGS: Final = 86_400.0
 """The longest pauses between two log lines about the same problem, in seconds."""
@@ -201,6 +202,20 @@ SLOW_METHOD: Final = ProblemKind(
     "Commands wait meanwhile, and at method_timeout the call fails.",
     "let it look at fewer items, or divide the work among several calls",
 )
+TOO_MANY_COMMANDS: Final = ProblemKind(
+    "too_many_commands",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Their callers get Overloaded, and the others go on.",
+    "send fewer commands, or make the methods quicker; the metrics have the time of each",
+)
+TOO_MANY_QUERIES: Final = ProblemKind(
+    "too_many_queries",
+    ExitCode.HARMLESS,
+    LogLevel.warn,
+    "Their callers get Overloaded, and the others go on.",
+    "send fewer queries, spread them over the members, or make the methods quicker; the metrics have the time of each",
+)
 METHOD_HANGS: Final = ProblemKind(
     "method_hangs",
     ExitCode.APPLICATION_FAILED,
@@ -249,6 +264,10 @@ class Problems:
         """
         self._reported[found.kind, found.subject] = found, self._clock.seconds() + seconds
         self._log_if_due(found)
+
+    def refused(self, kind: ProblemKind, text: str) -> None:
+        """Report for a minute that calls were refused with ``Overloaded``."""
+        self.report(Found(kind, text), _REFUSALS_SHOWN)
 
     def resolve(self, kind: ProblemKind, subject: str = "") -> None:
         """Remove a problem if it was reported, and log that it is over."""

@@ -1,99 +1,184 @@
-"""The commands that wait for the worker. Those that would be late are refused, so that the others succeed."""
+"""The calls that wait for a thread. Those that would be late are refused, so that the others succeed."""
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable, Iterable
 from itertools import chain
 from math import inf
 from statistics import median
-from typing import Final
+from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 from ..._encoding.method_calls import OWN_PREFIX, method_in
-from ...errors import Overloaded
+from ...errors import ConsensusError, Overloaded
 from ...raft import NewEntry
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
-from .._base._problems import Found
+from .._base._problems import TOO_MANY_COMMANDS, ProblemKind
 from .._execution._proposal import Proposal
-from ._problems import TOO_MANY_COMMANDS
 
+TASK_COMMANDS: Final = (f"{OWN_PREFIX}start_task", f"{OWN_PREFIX}end_task")
 _SAMPLES: Final = 5
 """The cost of a method is the median of so many batches, so that a single slow call gets nothing refused."""
+_RECENT_SECONDS: Final = 15.0
+"""The cost of a method is forgotten if none of its calls has ended for so long, beyond the time that one takes."""
+_REAL_WAIT: Final = 0.25
+"""A call is refused only while another one has really waited for this part of its timeout. Estimates can be far off."""
 _ON_ARRIVAL, _LATER = 0.75, 0.9
 """The part of its timeout within which a call has to be done. The rest is for errors of the estimate, and its reply."""
 _HARMLESS_SECONDS: Final = 0.05
-"""A queue that takes no longer than this is not examined."""
+"""A queue whose first call has waited no longer than this is not examined."""
 _REST_PER_CALL: Final = 2e-5
 """The seconds between two examinations, for each waiting call: about ten times as long as they take."""
-_SHOWN_SECONDS: Final = 60.0
 
 
-class Backlog(Part):
-    """Estimates when each waiting command would be done, from what its method and those before it have cost lately.
+class Waiting(Protocol):
+    """A call in a :class:`Backlog`. Its timeout counts from ``submitted_at``."""
 
-    :param running: returns the commands that the worker has been given, and has not completed.
+    submitted_at: float
+    timeout: float
+
+    @property
+    def called(self) -> Any:
+        """Whether its caller no longer waits."""
+
+    def fail(self, error: ConsensusError) -> None:
+        """End it with an error."""
+
+
+_Call = TypeVar("_Call", bound=Waiting)
+
+
+class Backlog(Part, ABC, Generic[_Call]):
+    """Estimates when each waiting call would be done, from what its method and those before it have cost lately.
+
+    It never refuses the first call, nor a repetition.
+
+    :param running: returns the calls that have left the queue, and are not completed.
+    :param threads: how many calls run at a time.
+    """
+
+    _name: ClassVar[str]
+    _problem: ClassVar[ProblemKind]
+
+    def __init__(self, node: NodeContext, running: Callable[[], Iterable[_Call]], threads: int = 1) -> None:
+        super().__init__(node)
+        self.queue: deque[_Call] = deque()
+        self._running = running
+        self._threads = threads
+        self._samples: dict[str, deque[float]] = {}
+        self._recent_until: dict[str, float] = {}
+        self._timer = Timer(node.clock, self._examine)
+        self._examined_at = 0.0
+
+    @abstractmethod
+    def _method_of(self, call: _Call) -> str:
+        """Return the name of its method."""
+
+    @abstractmethod
+    def _key_of(self, call: _Call) -> object:
+        """Return a value that only a call and its repetitions have; None if it repeats one that has run."""
+
+    @abstractmethod
+    def _may_refuse(self, call: _Call) -> bool:
+        """Return False for a call that rather waits."""
+
+    def measured(self, method: str, seconds: float, now: float) -> None:
+        """Note how long a call of a method has occupied a thread, on average in one batch."""
+        if now > self._recent_until.get(method, -inf):
+            self._samples[method] = deque([0.0] * _SAMPLES, _SAMPLES)
+        self._samples[method].append(seconds)
+        self._recent_until[method] = now + seconds + _RECENT_SECONDS
+
+    def check(self) -> None:
+        """Refuse soon what would be late. Call this when the queue or the costs have changed."""
+        if len(self.queue) > 1 and self._clock.seconds() > self.queue[0].submitted_at + _HARMLESS_SECONDS:
+            self._timer.start_by(self._examined_at + len(self.queue) * _REST_PER_CALL)
+
+    def _examine(self) -> None:
+        """Refuse the calls that would be late. Checking each is expensive, so first see whether any can be refused."""
+        now = self._clock.seconds()
+        waited = now - min([each.submitted_at for each in self.queue], default=now)
+        if waited >= _REAL_WAIT * min([each.timeout for each in self.queue], default=inf):
+            self._refuse_late(now, waited)
+        self._examined_at = now
+
+    def _refuse_late(self, now: float, waited: float) -> None:
+        costs = {method: median(each) for method, each in self._samples.items() if now <= self._recent_until[method]}
+        running = list(self._running())
+        free_at = now + sum(costs.get(self._method_of(each), 0) for each in running) / self._threads
+        # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
+        front, late = list[_Call](), list[_Call]()
+        places: dict[object, list[_Call]] = dict.fromkeys([None, *map(self._key_of, running)], front)
+        kept = [front]
+        for call in self.queue:
+            if (key := self._key_of(call)) in places or call.called:
+                places.get(key, front).append(call)
+                continue
+            cost = costs.get(self._method_of(call), 0)
+            share = _ON_ARRIVAL if call.submitted_at > self._examined_at else _LATER
+            is_late = free_at + cost > call.submitted_at + share * call.timeout and waited >= _REAL_WAIT * call.timeout
+            if is_late and len(kept) > 1 and self._may_refuse(call):
+                late.append(call)
+            else:
+                free_at, places[key] = free_at + cost / self._threads, [call]
+                kept.append(places[key])
+        self.queue = deque(chain.from_iterable(kept))
+        if late:
+            self._problems.refused(self._problem, f"refuses {self._name}, because they have to wait {waited:.1f} s")
+        for call in late:
+            call.fail(Overloaded(f"{self._name} that can run in time", len(self.queue)))
+
+
+class CommandBacklog(Backlog[Proposal]):
+    """The commands at the leader. The starts and outcomes of tasks go first, but get at most half of the time.
+
     :param is_new: returns whether a command would run, and is no repetition of one that has.
     """
+
+    _name, _problem = "commands", TOO_MANY_COMMANDS
 
     def __init__(
         self, node: NodeContext, running: Callable[[], Iterable[Proposal]], is_new: Callable[[NewEntry], bool]
     ) -> None:
-        super().__init__(node)
-        self.queue: deque[Proposal] = deque()
-        self._running = running
+        super().__init__(node, running)
         self._is_new = is_new
-        self._samples = defaultdict[str, deque[float]](lambda: deque([0.0] * _SAMPLES, _SAMPLES))
-        self._costs: dict[str, float] = {}
-        self._timer = Timer(node.clock, self._examine)
-        self._examined_at = 0.0
+        self.of_tasks: deque[Proposal] = deque()
+        """The commands of tasks, until their turn."""
+        self.task_seconds = 0.0
+        """What those in the last batch have taken. From the next batch on, they rest for as long."""
+        self._tasks_rest_until = 0.0
 
-    def measured(self, method: str, seconds: float) -> None:
-        """Note how long a call of a method has held up the queue, on average in one batch."""
-        samples = self._samples[method]
-        samples.append(seconds)
-        self._costs[method] = median(samples)
+    def _method_of(self, call: Proposal) -> str:
+        return method_in(call.entry.payload)
 
-    def check(self) -> None:
-        """Refuse soon what would be late. Call this when the queue or the costs have changed."""
-        if len(self.queue) > 1 and len(self.queue) * max(self._costs.values(), default=0) > _HARMLESS_SECONDS:
-            self._timer.start_by(self._examined_at + len(self.queue) * _REST_PER_CALL)
+    def _key_of(self, call: Proposal) -> object:
+        if not self._is_new(call.entry):
+            return None
+        return (call.entry.session, call.entry.sequence) if call.entry.session else call
 
-    def _examine(self) -> None:
-        """Refuse the calls that would be late. Checking each is expensive, so first see whether any could be."""
-        now, running = self._clock.seconds(), list(self._running())
-        longest = (len(running) + len(self.queue)) * max(self._costs.values())
-        if now + longest > min([each.submitted_at + _ON_ARRIVAL * each.timeout for each in self.queue], default=inf):
-            self._refuse_late(now, running)
-        self._examined_at = now
+    def _may_refuse(self, call: Proposal) -> bool:
+        return not self._method_of(call).startswith(OWN_PREFIX)
 
-    def _refuse_late(self, now: float, running: list[Proposal]) -> None:
-        costs = self._costs
-        done_at = now + sum(costs.get(method_in(each.entry.payload), 0) for each in running)
-        # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
-        front, late = list[Proposal](), list[Proposal]()
-        places: dict[object, list[Proposal]] = dict.fromkeys(map(_key, running), front)
-        kept = [front]
-        for proposal in self.queue:
-            method, key = method_in(proposal.entry.payload), _key(proposal)
-            if proposal.called or key in places or not self._is_new(proposal.entry):
-                places.get(key, front).append(proposal)
-                continue
-            share = _ON_ARRIVAL if proposal.submitted_at > self._examined_at else _LATER
-            end, is_exempt = done_at + costs.get(method, 0), len(kept) == 1 or method.startswith(OWN_PREFIX)
-            if end > proposal.submitted_at + share * proposal.timeout and not is_exempt:
-                late.append(proposal)
-            else:
-                done_at, places[key] = end, [proposal]
-                kept.append(places[key])
-        self.queue = deque(chain.from_iterable(kept))
-        if late:
-            text = f"refuses commands, because those that wait take {done_at - now:.1f} s"
-            self._problems.report(Found(TOO_MANY_COMMANDS, text), _SHOWN_SECONDS)
-        for proposal in late:
-            proposal.fail(Overloaded("commands that can run in time", len(self.queue)))
+    def add(self, proposals: Iterable[Proposal], *, in_front: bool = False) -> None:
+        """Queue commands, one after the other. One that has a session must not overtake others."""
+        for each in proposals:
+            is_of_task = not each.entry.session and method_in(each.entry.payload) in TASK_COMMANDS
+            queue = self.of_tasks if is_of_task else self.queue
+            (queue.appendleft if in_front else queue.append)(each)
 
+    def admit_tasks(self, now: float, most: int) -> int:
+        """Before a batch, move commands of tasks to the front of the queue if it is their turn; return how many."""
+        if self.task_seconds:
+            self._tasks_rest_until, self.task_seconds = now + self.task_seconds, 0.0
+        if not self.of_tasks or (self.queue and now < self._tasks_rest_until):
+            return 0
+        admitted = [self.of_tasks.popleft() for _ in range(min(most, len(self.of_tasks)))]
+        self.queue.extendleft(reversed(admitted))
+        return len(admitted)
 
-def _key(proposal: Proposal) -> object:
-    """Return a value that only a call and its repetitions have."""
-    return (proposal.entry.session, proposal.entry.sequence) if proposal.entry.session else proposal
+    def take_all(self) -> deque[Proposal]:
+        """Remove and return all commands."""
+        taken, self.of_tasks, self.queue = self.of_tasks + self.queue, deque(), deque()
+        return taken

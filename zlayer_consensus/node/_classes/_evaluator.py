@@ -21,7 +21,7 @@ from .._execution._runner import Runner, still_running_error, time_limit_error
 from .._processor_parts import ProcessorParts
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
-from ._backlog import Backlog
+from ._backlog import TASK_COMMANDS, CommandBacklog
 from ._batch import SLICE_SECONDS, Batch, Call, CallOutcome
 from ._interfaces import Evaluation, IEvaluatingMachine
 from ._leader_draft import LeaderDraft
@@ -48,7 +48,7 @@ class Evaluator(Part):
         self._timer = Timer(node.clock, self._next)
         self.draft = LeaderDraft(node, parts, machine)
         self._takeover = Takeover(node, parts, machine, releases, self.draft, self._runner, self._timer, self.forget)
-        self._backlog = Backlog(node, self._unfinished, self.draft.is_new)
+        self._backlog = CommandBacklog(node, self._unfinished, self.draft.is_new)
         self._running: list[Proposal] = []
         """The proposals of the worker's batch."""
         self._batch: Batch | None = None
@@ -64,16 +64,16 @@ class Evaluator(Part):
 
     def add(self, proposals: Iterable[Proposal]) -> None:
         """Queue commands. Call this from a timer, since it may append."""
-        self._backlog.queue.extend(proposals)
+        self._backlog.add(proposals)
         self._next()
-        self._backlog.check()
+        if self._running:  # to wait for anything else, such as a migration, is no overload
+            self._backlog.check()
 
     def take_back(self) -> deque[Proposal]:
         """Remove and return all commands, because this node takes no proposals. None of them has done anything."""
         if self._runner.is_busy:
             self.forget()
-        queued, self._backlog.queue = self._backlog.queue, deque()
-        return queued
+        return self._backlog.take_all()
 
     def timers_due(self) -> None:
         """Evaluate the stored calls that are due."""
@@ -90,7 +90,8 @@ class Evaluator(Part):
         self._timers_are_due &= self._core.leads
 
     def _has_work(self) -> bool:
-        return bool(self._backlog.queue or self._timers_are_due or self._takeover.has_parts or self._releases.has_work)
+        has_commands = self._backlog.queue or self._backlog.of_tasks
+        return bool(has_commands or self._timers_are_due or self._takeover.has_parts or self._releases.has_work)
 
     def forget(self) -> None:
         """Drop the draft and the worker's batch. The next draft waits until the log is applied."""
@@ -106,9 +107,9 @@ class Evaluator(Part):
         running, self._running = self._running, []
         for proposal in running:
             proposal.on_expiry = None
-        for proposal in reversed(running[first:]):
+        for proposal in running[first:]:
             proposal.term = 0
-            self._backlog.queue.appendleft(proposal)
+        self._backlog.add(reversed(running[first:]), in_front=True)
         return running[:first]
 
     def _unfinished(self) -> list[Proposal]:
@@ -135,13 +136,12 @@ class Evaluator(Part):
         if not self._core.takes_proposals:
             if self._takeover.has_parts:
                 self.forget()
-            if self._backlog.queue:
+            if self._backlog.queue or self._backlog.of_tasks:
                 self._give_back()
             if self._core.leads:  # nothing announces the end of a transfer that fails
                 self._timer.start(self._config.heartbeat_interval)
         elif (error := self._releases.refusal) is not None:
-            refused, self._backlog.queue = self._backlog.queue, deque()
-            _fail((each, error) for each in refused)
+            _fail((each, error) for each in self._backlog.take_all())
         elif self._space.holds_proposals_back:
             self._timer.start(SPACE_RETRY_SECONDS)
         elif pause := self._runner.pause():
@@ -175,7 +175,7 @@ class Evaluator(Part):
             )
             ended = partial(self._ended, batch, self._clock.seconds())
             self._runner.start(batch, batch.steps(), ended, ended)
-        elif self._backlog.queue:  # all that were taken are refused
+        elif self._backlog.queue or self._backlog.of_tasks:  # all that were taken are refused
             self._timer.start(0)
         elif self._timers_are_due:
             self._timer.start_by(self._timers_rest_until if is_resting else self._clock.seconds() + FULL_SECONDS)
@@ -186,7 +186,8 @@ class Evaluator(Part):
         calls: list[Call] = []
         taken: set[tuple[int, int]] = set()
         highest, sessions = self.draft.highest.copy(), self._state.sessions
-        full, limit = self._space.refusal(), self._batch_size
+        full, most = self._space.refusal(), self._node.chunk_sizes.batch_entries
+        limit = min(most, self._batch_size + self._backlog.admit_tasks(self._clock.seconds(), most))
         decoded, has_check = 0, self._command_check.exists
         while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
             proposal = self._backlog.queue.popleft()
@@ -268,13 +269,16 @@ class Evaluator(Part):
         fitting = min(most, len(done) * max(1.0, SLICE_SECONDS / busy)) if busy else most
         self._batch_size = min(most, int(1.25 * fitting) + 1)
         wait = (started - self._free_at) / fitting if self._free_at else 0.0
-        self._free_at = self._clock.seconds() if self._backlog.queue else 0.0
+        now = self._clock.seconds()
+        self._free_at = now if self._backlog.queue else 0.0
         seconds = defaultdict[str, list[float]](list)
         for each in done:
             if each.method:
                 seconds[each.method].append(each.seconds)
         for method, times in seconds.items():
-            self._backlog.measured(method, sum(times) / len(times) + wait)
+            self._backlog.measured(method, sum(times) / len(times) + wait, now)
+            if method in TASK_COMMANDS:
+                self._backlog.task_seconds += sum(times)
 
     def _give_up(self, batch: Batch, done: list[CallOutcome], is_late: bool) -> CallOutcome | None:
         """Return the failure of the call after those that are done, if it has not ended or could not start."""

@@ -48,12 +48,13 @@ TASK_HANGS: Final = ProblemKind(
     "give what it waits for a timeout; to run it again, restart this node",
     ended="no longer has tasks of {subject} that hang",
 )
-TOO_MANY_COMMANDS: Final = ProblemKind(
-    "too_many_commands",
+TASKS_LATE: Final = ProblemKind(
+    "tasks_late",
     ExitCode.HARMLESS,
     LogLevel.warn,
-    "Their callers get Overloaded, and the others go on.",
-    "send fewer commands, or make the methods quicker; the metrics have the time of each",
+    "A task runs only when the log has recorded its start.",
+    "find out why commands are slow or refused; look at the other problems first",
+    ended="no longer has tasks of {subject} that are late",
 )
 UNFIT: Final = ProblemKind(
     "unfit",

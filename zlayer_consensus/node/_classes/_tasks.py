@@ -23,10 +23,11 @@ from .._execution._method_counts import log_dropped_call, traceback_of
 from .._execution._proposal import MAX_FREEING_BYTES
 from .._state._applied import AppliedState
 from ._interfaces import IEvaluatingMachine, InvalidTaskResult, ITask
-from ._problems import TASK_HANGS
+from ._problems import TASK_HANGS, TASKS_LATE
 from ._releases import Releases
 
 _POLL_SECONDS: Final = 0.25
+_LATE_SECONDS: Final = 15.0
 _HANGS_SECONDS: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 3.0
 _ALONE_SECONDS: Final = 5.0
@@ -67,6 +68,8 @@ class Tasks(Part):
         self._running: dict[str, _Running] = {}
         self._own_attempts: dict[str, ITask] = {}
         """By id, the running tasks whose start is recorded, and that were not handed back."""
+        self._starting_since: dict[str, float] = {}
+        """By method, since when this leader has tried to record a start."""
         self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
         self.choose: Callable[[ITask], ITask | None] = lambda task: task
         """Returns what is to run for a task, or None to leave it waiting. Only tests and simulations replace this."""
@@ -87,8 +90,8 @@ class Tasks(Part):
         core = self._core
         if not core.leads or self._lifecycle.leaving:
             self._hand_back()
-            return
-        if not self._machine.has_tasks():
+        if not core.leads or self._lifecycle.leaving or not self._machine.has_tasks():
+            self._starting_since.clear()
             return
         self._timer.start(_POLL_SECONDS)  # for those that wait after a failure
         is_current = self._state.term == core.term and self._state.readable and self._releases.is_leading
@@ -104,6 +107,10 @@ class Tasks(Part):
         for task in filter(None, map(self.choose, due)):
             self._running[task.id] = _Running(task, now)
             _ = self._lifecycle.background(partial(self._run, task), "running tasks")
+        for method in self._starting_since.keys() - {
+            each.task.method for each in self._running.values() if not each.worker
+        }:
+            del self._starting_since[method]  # the task was cancelled, or has ended elsewhere
 
     async def _run(self, task: ITask) -> None:
         if task.is_started:
@@ -121,11 +128,13 @@ class Tasks(Part):
 
     async def _commit_start(self, task: ITask) -> bool:
         """Return whether an attempt is recorded, and may run. If that is not known, a later check gives it up."""
+        self._starting_since.setdefault(task.method, self._clock.seconds())
         try:
             await self._submit(NewEntry(task.start(), frees=True), None)
         except ConsensusError:
             await self._lifecycle.sleep(_POLL_SECONDS)
             return False
+        self._starting_since.pop(task.method, None)
         return True
 
     async def _attempt(self, task: ITask) -> bytes:
@@ -194,6 +203,9 @@ class Tasks(Part):
         }
 
     def _find_problems(self, _status: Status) -> Iterator[Found]:
+        for method, since in self._starting_since.items():
+            if (seconds := self._clock.seconds() - since) > _LATE_SECONDS:
+                yield Found(TASKS_LATE, f"has been unable to start a task of {method} for {seconds:.0f} s", method)
         hanging: dict[str, list[_Running]] = {}
         for each in self._running.values():
             if self._clock.seconds() > each.started + _HANGS_SECONDS:

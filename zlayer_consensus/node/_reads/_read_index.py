@@ -14,6 +14,7 @@ from ...raft import RaftCore, Role
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
+from .._base._problems import TOO_MANY_QUERIES
 from .._driver import Driver
 from .._execution._processor import CommandProcessor
 from .._members._address_book import AddressBook
@@ -114,6 +115,7 @@ class ReadQueue(Part):
     def _begin(self, action: Callable[[], Any] | None, timeout: float | None, forward: bool, may_run: MayRun) -> Read:
         config = self._config
         if self.count >= config.max_pending_reads:
+            self._problems.refused(TOO_MANY_QUERIES, f"refuses reads, because {self.count:,} are waiting")
             raise Overloaded("reads", config.max_pending_reads)
         self.count += 1
         read = Read()

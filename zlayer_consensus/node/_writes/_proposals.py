@@ -8,6 +8,7 @@ from ...errors import NodeStopped, Overloaded, ProposalTooLarge
 from ...raft import EntryKind, NewEntry, RaftCore, Role
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
+from .._base._problems import TOO_MANY_COMMANDS
 from .._execution._processor import CommandProcessor
 from .._execution._proposal import Proposal, ProposalCounts, TooEarly
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS, Space
@@ -68,8 +69,10 @@ class Proposals(Part):
         if size > config.max_proposal_bytes:
             raise ProposalTooLarge(size, config.max_proposal_bytes)
         if max(counts.pending, calls) >= config.max_pending_proposals:
+            self._problems.refused(TOO_MANY_COMMANDS, "refuses commands, because it has reached max_pending_proposals")
             raise Overloaded("proposals", config.max_pending_proposals)
         if max(counts.pending_bytes, call_bytes) + size > self._space.most_pending:
+            self._problems.refused(TOO_MANY_COMMANDS, "refuses commands, because those that wait take too many bytes")
             raise Overloaded("proposal bytes", self._space.most_pending)
 
     def add(self, proposal: Proposal) -> None:
