@@ -14,7 +14,7 @@ import cbor2
 from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import ClassTestCase, _TimedWorker, spend
+from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, spend
 from tests.kits.turns import turn
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding.plain import make_container
@@ -63,9 +63,9 @@ def encoded(method: str, items: list[Any]) -> bytes:
 class LargeCallCase(ClassTestCase):
     def serve(self, **options: Any) -> None:
         """Start a node. From now on, ``constructed`` has only the items that were made in the event loop."""
-        take = _TimedWorker._take
+        take = TimedWorker._take
 
-        def in_worker(worker: _TimedWorker, steps: Iterator[None]) -> None:
+        def in_worker(worker: TimedWorker, steps: Iterator[None]) -> None:
             def unrecorded() -> Iterator[None]:
                 while True:
                     before, is_over = len(constructed), next(steps, True)
@@ -76,7 +76,7 @@ class LargeCallCase(ClassTestCase):
 
             take(worker, unrecorded())
 
-        self.patch(_TimedWorker, "_take", in_worker)
+        self.patch(TimedWorker, "_take", in_worker)
         application = zc.Application(Basket, **options)
         self.node = self.start(application, 1)
         self.calls = ApplicationCalls(self.node, application)

@@ -214,7 +214,7 @@ class FieldsTests(ClassTestCase):
 
     def lose_attempts(self, *losses: Callable[[], object], then: float = inf) -> None:
         """Let the tasks a and b lose an attempt in each of these ways; return soon after the next one has started."""
-        OUTSIDE.update({address: [inf] * len(losses) + [then] for address in "ab"})
+        OUTSIDE.update({address: [*[inf] * len(losses), then] for address in "ab"})
         self.propose(Methods.pay(["a", "b"]))
         self.cluster.run(0.1)
         for lose in losses:

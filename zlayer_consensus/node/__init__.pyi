@@ -52,6 +52,7 @@ from ._classes._interfaces import IEvaluatingMachine as IEvaluatingMachine
 from ._classes._interfaces import IStoredCall as IStoredCall
 from ._classes._interfaces import InvalidTaskResult as InvalidTaskResult
 from ._classes._interfaces import ITask as ITask
+from ._classes._interfaces import QUERY_THREADS as QUERY_THREADS
 from ._classes._interfaces import PausingQuery as PausingQuery
 from ._classes._interfaces import ThreadedQuery as ThreadedQuery
 from ._classes._processor import EvaluatingProcessor as EvaluatingProcessor

@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 
 from .._util.threads import interrupt, release_log_handlers
 from ..errors import NodeStopped, Overloaded, RequestRefused
+from ..node import QUERY_THREADS
 from ..storage import IExecutor
 from ._connections import Reader, ThreadReader
 from ._contents import CHECKPOINT_PAGES, checkpoint, file_bytes
@@ -28,9 +29,8 @@ from ._writer import Writer
 
 T = TypeVar("T")
 
-_QUERY_THREADS: Final = 4
 _MAX_QUERIES: Final = 1024
-"""How many queries may run or wait. One client sends up to 256 at a time."""
+"""How many queries may run or wait. A node sends only a few at a time, but interrupted ones may never end."""
 _WAIT_BYTES: Final = 1 << 30
 _WAIT_SHARE, _INTERRUPT_SHARE = 1 / 16, 1 / 3
 """New queries wait if the log has ``_WAIT_BYTES``, or the first share of the space that it could take. At the second,
@@ -112,7 +112,7 @@ class Jobs:
         self.applying = 0
         self._make_executor = make_executor
         self._checkpoints = make_executor("sqlite checkpoints")
-        self._query_threads = [make_executor("sqlite queries") for _ in range(_QUERY_THREADS)]
+        self._query_threads = [make_executor("sqlite queries") for _ in range(QUERY_THREADS)]
         self._waiting = deque[_Job]()
         self._running: dict[_Job, IExecutor] = {}
         self._closed = False

@@ -7,18 +7,21 @@ from dataclasses import dataclass, field
 from itertools import chain
 from math import inf
 from traceback import FrameSummary
-from typing import Any
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredQueue
-from twisted.internet.task import Clock
+from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
 import zlayer_consensus as zc
 from zlayer_consensus.node import ChunkSizes
+from zlayer_consensus.storage import IExecutor, InlineExecutor
 
 from .node_cluster import DiskCluster, log_lines
 
+_T = TypeVar("_T")
 _SPENT: list[tuple[float, bool]] = []
 
 
@@ -27,10 +30,25 @@ def spend(seconds: float, *, can_be_interrupted: bool = True) -> None:
     _SPENT.append((seconds, can_be_interrupted))
 
 
-class _TimedWorker:
+@implementer(IExecutor)
+class TimedExecutor(InlineExecutor):
+    """Gives the outcome of a call after the time that it has spent."""
+
+    def __init__(self, clock: IReactorTime) -> None:
+        self._clock = clock
+
+    def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
+        outcome = super().run(call, *args)
+        seconds, _SPENT[:] = sum(seconds for seconds, _ in _SPENT), []
+        done: Deferred[_T] = Deferred()
+        _ = outcome.addBoth(lambda result: self._clock.callLater(seconds, done.callback, result))
+        return done
+
+
+class TimedWorker:
     """Waits after each call for the time that it has spent, and goes on like a thread if its job was revoked."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
         self._can_be_interrupted = False
 
@@ -77,7 +95,7 @@ class ClassTestCase(SynchronousTestCase):
         self.cluster = DiskCluster(self, application=lambda: (self.cluster.application.make_machine(),), **settings)
         self.cluster.application = kind if isinstance(kind, zc.Application) else zc.Application(kind)
         clock = self.cluster.clock
-        self.cluster.node_options = {"make_worker": lambda _name: _TimedWorker(clock), "chunk_sizes": self.chunk_sizes}
+        self.cluster.node_options = {"make_worker": lambda _name: TimedWorker(clock), "chunk_sizes": self.chunk_sizes}
         self.lines = log_lines(self)
         self.addCleanup(self.flushLoggedErrors)
         leader = self.cluster.bootstrap(*ids)

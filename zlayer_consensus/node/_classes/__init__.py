@@ -5,7 +5,7 @@
 - ``_processor``, ``_interfaces``, ``_problems``: the processor, its contract with the state machine, and its problems.
 - ``_backlog``, ``_evaluator``, ``_leader_draft``, ``_batch``: at the leader, from waiting commands to entries.
 - ``_entry``, ``_applying``: those entries, and how every member applies them.
-- ``_pausing_queries``, ``_tasks``: queries on fields, and tasks.
+- ``_queries``, ``_tasks``: queries, which wait in a backlog, too; and tasks.
 - ``_releases``, ``_takeover``, ``_probation``, ``_failure_shares``: which release leads, its migrations, and its
   verdict.
 """

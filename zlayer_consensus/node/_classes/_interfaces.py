@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from zope.interface import Attribute, Interface
 
 from ..._read_sets import ReadSet
 from ...status import ReleaseStatus, TaskStatus
 from ...storage import ApplyContext, IExecutor, IStateDigest, IStateMachine
+
+QUERY_THREADS: Final = 4
+"""How many queries a machine runs at a time, if it returns :class:`ThreadedQuery`."""
 
 
 class Evaluation(NamedTuple):

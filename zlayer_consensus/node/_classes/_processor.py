@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from traceback import FrameSummary
 from typing import Any
 
@@ -25,7 +26,7 @@ from .._processor_parts import ProcessorParts
 from ._applying import ChangeApplier
 from ._evaluator import Evaluator
 from ._interfaces import IEvaluatingMachine, PausingQuery
-from ._pausing_queries import PausingQueries
+from ._queries import PausingQueries, ThreadedQueries
 from ._releases import Releases
 from ._tasks import Tasks
 
@@ -64,6 +65,7 @@ class EvaluatingProcessor(CommandProcessor):
         )
         self.tasks = Tasks(node, core, state, machine, self.release, parts.submit)
         self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts, self._ran)
+        self._threaded = ThreadedQueries(node, parts.deadlines, counts)
 
     # Commands
 
@@ -101,12 +103,13 @@ class EvaluatingProcessor(CommandProcessor):
     def answer(self, call: QueryCall) -> Deferred[Any]:
         """Run the method in a thread."""
         query: Any = call.query
-        answer, started = self._machine.answer(query, call.reads), self._clock.seconds()
+        answer = self._machine.answer(query, call.reads)
         if isinstance(answer, PausingQuery):  # it has a time limit of its own
-            return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call, started)
+            return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call)
         starts: list[float] = []
-        result = call.limit(answer.start(call.convert_large, lambda: starts.append(self._clock.seconds())))
-        return result.addBoth(self._thread_ended, call, starts).addBoth(self._answered, call, started)
+        start = partial(answer.start, call.convert_large, lambda: starts.append(self._clock.seconds()))
+        result = self._threaded.ask(query.name, start, call)
+        return result.addBoth(self._thread_ended, call, starts).addBoth(self._answered, call)
 
     def _thread_ended(self, result: Any, call: QueryCall, starts: list[float]) -> Any:
         """Count a query as failed also if it has run for ``method_timeout`` when its caller gives up.
@@ -133,11 +136,10 @@ class EvaluatingProcessor(CommandProcessor):
             return error
         return self._counts.raised(query.name, error, stack)
 
-    def _answered(self, result: Any, call: QueryCall, started: float) -> Any:
+    def _answered(self, result: Any, call: QueryCall) -> Any:
         query: Any = call.query
         error = result.value if isinstance(result, Failure) else None
         self._counts.called(query.name, isinstance(error, DomainError))
-        self._counts.ran(query.name, self._clock.seconds() - started)
         if isinstance(error, DomainError):
             plain = DomainError(*parts_of(error))
             raise (plain if call.encoded else self._types.own_refusal(plain)) from error
@@ -194,3 +196,4 @@ class EvaluatingProcessor(CommandProcessor):
         """Interrupt the methods that run."""
         self.evaluator.stop()
         self._pausing.stop()
+        self._threaded.stop()
