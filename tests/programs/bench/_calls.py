@@ -24,6 +24,12 @@ from zlayer_consensus.sqlite import ReplicatedDatabase
 __all__ = ["database", "fields"]
 
 
+def _compute(seconds: float) -> None:
+    end = time.perf_counter() + seconds
+    while time.perf_counter() < end:
+        pass
+
+
 @dataclass
 class Bucket:
     tokens: float
@@ -51,9 +57,11 @@ class InFields(zc.Replicated):
 
     @zc.command
     def work(self, seconds: float) -> None:
-        end = time.perf_counter() + seconds
-        while time.perf_counter() < end:
-            pass
+        _compute(seconds)
+
+    @zc.query
+    def look(self, seconds: float) -> None:
+        _compute(seconds)
 
 
 class InDatabase(ReplicatedDatabase):
@@ -77,6 +85,7 @@ class Calls(Resource):
     """POST ``["fill", first, end]`` adds buckets. ``[method, buckets, outstanding, seconds]`` measures calls.
 
     ``["work", cost, per_second, seconds]`` proposes slow commands at a fixed rate, and counts their outcomes.
+    ``"look"`` does the same with queries.
     """
 
     isLeaf = True
@@ -88,7 +97,7 @@ class Calls(Resource):
 
     def render_POST(self, request: IRequest) -> int:
         method, *arguments = json.load(request.content)
-        send = self._node.query if method == "left" else partial(self._node.propose, retry=True)
+        send = self._node.query if method in ("left", "look") else partial(self._node.propose, retry=True)
         make = getattr(self._kind, method)
         failed = 0
 
@@ -106,19 +115,20 @@ class Calls(Resource):
 
         if method == "fill":
             send(make(*arguments)).addCallback(lambda _: respond({}))
-        elif method == "work":
-            _ = Deferred.fromCoroutine(self._overload(*arguments)).addCallback(respond)
+        elif method in ("work", "look"):
+            _ = Deferred.fromCoroutine(self._overload(lambda: send(make(arguments[0])), *arguments[1:])).addCallback(
+                respond
+            )
         else:
             Outstanding(call, arguments[1], arguments[2], respond)
         return NOT_DONE_YET
 
-    async def _overload(self, cost: float, per_second: int, seconds: float) -> dict[str, float]:
+    async def _overload(self, call: Callable[[], Any], per_second: int, seconds: float) -> dict[str, float]:
         clock, calls = self._node.clock, list[Deferred[str]]()
         started = clock.seconds()
         while (now := clock.seconds() - started) < seconds:
             while len(calls) < now * per_second:
-                call = self._node.propose(self._kind.work(cost))
-                calls.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+                calls.append(call().addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
             await deferLater(clock, 0.01)
         outcomes = Counter(await gatherResults(calls))
         return {

@@ -22,6 +22,14 @@ _OUTSTANDING: Final = (1, 16, 256)
 _FILLED_AT_ONCE: Final = 5000
 _QUERIED_ROWS: Final = 1000
 _SLOW_SECONDS: Final = 0.05
+_OVERLOADS: Final = (
+    ("commands", "leader", 10),
+    ("commands", "follower", 10),
+    ("commands", "follower", 1.5),
+    ("queries", "leader", 10),
+    ("queries", "follower", 2.5),
+)
+"""The calls, where they are made, and how many times as many as can run."""
 _METHODS: Final = {"command": "take", "query": "left"}
 
 
@@ -81,15 +89,17 @@ def measure_queries(directory: str, rounds: int, seconds: float, against: str | 
 
 
 def measure_overload(directory: str, seconds: float, against: str | None = None) -> Iterator[Row]:
-    """Yield a row for the leader and for a follower of each checkout, which get ten times what the leader can run."""
+    """Yield a row for each checkout and each of ``_OVERLOADS``."""
     for number, source in enumerate(filter(None, [str(ROOT), against])):
         with _Classes(f"{directory}/{number}", source, "fields", 1) as cluster:
             cluster.fill()
             name = f"version {cluster.status(0)['version']}" if number else OURS
-            for at, offset in (("leader", 0), ("follower", 1)):
-                address = cluster.address((cluster.leader() + offset) % 3)
-                load = ["work", _SLOW_SECONDS, round(10 / _SLOW_SECONDS), seconds]
-                yield {"at": at, "cluster": name, **request_json(address, "/app", load, timeout=seconds + 60)}
+            for calls, at, factor in _OVERLOADS:
+                address = cluster.address((cluster.leader() + (at == "follower")) % 3)
+                rate = round(factor / _SLOW_SECONDS)
+                load = ["work" if calls == "commands" else "look", _SLOW_SECONDS, rate, seconds]
+                outcomes = request_json(address, "/app", load, timeout=seconds + 60)
+                yield {"at": f"{at}, {rate} {calls} a second", "cluster": name, **outcomes}
 
 
 def _measure(
