@@ -14,9 +14,9 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
+from zlayer_consensus._util.ordered_map import OrderedMap
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.kv import MAX_RANGE_KEYS, KeyValue, KeyValueMachine
-from zlayer_consensus.kv._state._ordered import OrderedMap
 from zlayer_consensus.kv._state._store import Store
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
@@ -471,6 +471,12 @@ class OrderedMapTests(SynchronousTestCase):
                     after_start = [item for item in inside if item[0] != start]
                     self.assertEqual(list(ordered.items(start, end, after=True)), after_start)
             self.assertRaises(LookupError, ordered.remove, b"1")
+
+    def test_descending_keys_after_a_full_leaf_do_not_get_a_leaf_each(self) -> None:
+        ordered = OrderedMap()
+        for number in (*range(340), *range(2000, 1000, -1)):
+            ordered.set(b"%05d" % number, b"")
+        self.assertLess(len(ordered._leaves), 10)
 
     def test_map_returns_keys_sorted_after_ascending_or_descending_insertion(self) -> None:
         """Loading a snapshot inserts keys in ascending order."""

@@ -16,10 +16,10 @@ import struct
 from collections.abc import Generator, Iterator
 from typing import Any, Final
 
+from ..._util.ordered_map import OrderedMap
 from .. import _plain
 from ._history import Event
 from ._leases import Lease
-from ._ordered import OrderedMap
 from ._records import verified
 from ._store import Store
 

@@ -11,11 +11,11 @@ from heapq import merge
 from operator import itemgetter
 from typing import Final
 
+from ..._util.ordered_map import OrderedMap
 from ...errors import DomainError
 from .._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD
 from ._history import Event, History
 from ._leases import Leases
-from ._ordered import OrderedMap
 from ._records import Pair, lease_of, make_record, share_of
 
 FIRST_REVISION: Final = 1
