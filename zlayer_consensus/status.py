@@ -390,6 +390,7 @@ class Status(Struct, frozen=True, kw_only=True):
     :param applied_version: the version of its state, which follows once the state is converted; 0 if it is not known.
     :param release: for a class, how this member's code relates to its state; otherwise None.
     :param methods: the calls of the application's methods, by name.
+    :param tracebacks: the commands and queries whose traceback this node has logged since its start.
     :param tasks: the pending tasks of a class, by method.
     :param pending_timers: for an application that is a class, the number of its timers; otherwise None.
     :param state_bytes: for a class, the size of its database, or of its encoded fields.
@@ -485,6 +486,7 @@ class Status(Struct, frozen=True, kw_only=True):
     loop: LoopStatus | None = None
     digest: DigestStatus | None = None
     methods: dict[str, MethodStatus] = field(default_factory=dict)
+    tracebacks: tuple[str, ...] = ()
     tasks: dict[str, TaskStatus] = field(default_factory=dict)
     pending_timers: int | None = None
     state_bytes: int | None = None

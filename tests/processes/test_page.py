@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import time
 from collections.abc import Callable
@@ -14,7 +15,7 @@ from selenium.webdriver.support.ui import WebDriverWait
 from tests.kits.applications.depot import HOSTILE, Archive, Depot, Parcel
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.web.browser import MISSING, PROGRAMS, start_browser
-from zlayer_consensus import blocking
+from zlayer_consensus import CallFailed, blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
 
 TOKEN = "a-token-for-the-page"
@@ -82,13 +83,18 @@ class DataTests(BrowserTestCase):
         self.press("parcels")
         self.assertEqual(len(self.rows("1–20 of 25")), 20)
         self.press("Next")
-        self.assertEqual([key for key, _ in self.rows("21–25 of 25")], ["20", "21", "22", "23", "24"])
+        self.assertEqual([key for key, *_ in self.rows("21–25 of 25")], ["20", "21", "22", "23", "24"])
         self.assertFalse(self.browser.find_element("id", "data-next").is_enabled())
         self.press("Previous")
         self.rows("1–20 of 25")
         self.browser.find_element("id", "data-key").send_keys("22\n")
-        [[key, value]] = self.rows("22\t")
-        self.assertEqual((key, json.loads(value)["address"]), ("22", HOSTILE))
+        self.wait_until(lambda: self.rows("Parcel") == [["22", HOSTILE, "1.10", "s"]])
+        self.assertEqual(self.text("data-rows").lower().split()[:4], ["key", "address", "price", "size"])
+        client.propose(Depot.grow())
+        self.press("parcels")
+        self.assertEqual(self.rows("(cut)")[0][2:], ["1.10", "s"])
+        self.press("addresses")
+        self.assertEqual(self.rows("huge")[-1], ["huge", str(-(10**400))])
         self.press("Timers, schedules and tasks")
         calls = {kind: (call, error) for call, kind, _, _, error in self.rows("announce: 1")}
         self.assertEqual(calls["timer"], (f"announce(address={HOSTILE!r})", ""))
@@ -114,6 +120,27 @@ class DataTests(BrowserTestCase):
         self.press("Use another token")
         self.wait_until(lambda: self.browser.find_element("id", "token").is_displayed())
 
+    def test_banner_shows_a_failed_release_first_merges_equal_warnings_and_names_the_log(self) -> None:
+        self.start("tests.kits.applications.depot:Depot", 3)
+        self.open(1)
+        self.cluster.kill(3)
+        configuration = Path(self.cluster.nodes[3].directory, "node.toml")
+        configuration.write_text(configuration.read_text().replace(":Depot", ":BrokenDepot"))
+        self.cluster.restart(3)
+        self.wait_until(lambda: "node-3 leads" in self.text("summary") and self.text("verdict") == "Healthy")
+        client = self.client(Depot)
+
+        def has_failed() -> bool:
+            with contextlib.suppress(CallFailed):
+                client.propose(Depot.take(Parcel(address="Bonn")))
+            return "which has failed" in self.text("remarks")
+
+        self.wait_until(has_failed)
+        self.wait_until(lambda: len(self.text("remarks").splitlines()) == 2)
+        failure, warning = self.text("remarks").splitlines()
+        self.assertRegex(failure, "^node-3 has the release .*; the traceback is in the log of node-3$")
+        self.assertRegex(warning, "^node-1 has seen take fail .* The same holds for node-2, node-3. .* log of node-3$")
+
     def test_page_shows_tables_whatever_their_names(self) -> None:
         self.start("tests.kits.applications.depot:Archive", 1)
         self.client(Archive).propose(Archive.fill())
@@ -122,6 +149,15 @@ class DataTests(BrowserTestCase):
         self.assertEqual(self.rows("Rows: 1–20")[:4], [["NULL"], ["x'ff'"], [str(2**63 - 1)], [HOSTILE]])
         self.press("Next")
         self.assertEqual(self.rows("Rows: 21–24")[-1], ["19"])
+        self.press("files")
+        self.assertEqual(
+            [(row[0][-25:], row[-1]) for row in self.rows("Rows: 1–3")],
+            [
+                ("(blob of 2,000,000 bytes)", "2000000"),
+                ("(blob of 4,000,000 bytes)", "4000000"),
+                ("0" * 18 + "… (cut)", "3000"),
+            ],
+        )
         self.assertNotIn("zconsensus_records", self.text("data"))
         self.check_nothing_was_injected()
 
@@ -168,14 +204,14 @@ class PageTests(BrowserTestCase):
         for members, health, verdict, remarks in (
             ([lead, two, three], "good", "Healthy", []),
             ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
-            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond", "n3 does not respond"]),
+            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond. The same holds for n3"]),
             ([member(1), two, three], "warn", "Electing a leader", []),
             ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
              ["n3 runs without its data. What to do: see its log, or zconsensus status"]),
             ([lead, two, member(3, **full)], "warn", "Degraded", ["n3 has a full disk. What to do: act"]),
             ([lead, member(2, **full), silent(3)], "bad", "Disks full",
-             ["n2 has a full disk. What to do: act", "n3 does not respond"]),
+             ["n3 does not respond", "n2 has a full disk. What to do: act"]),
             ([lead, two, three, member(4, votes=False, **late)], "good", "Healthy",
              ["n4 is late. What to do: act"]),
             ([lead, two, member(3, **late)], "warn", "Degraded", ["n3 is late. What to do: act"]),

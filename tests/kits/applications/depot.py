@@ -49,6 +49,11 @@ class Depot(zc.Replicated):
             self.queue.append(-number)
 
     @zc.command
+    def grow(self) -> None:
+        self.addresses["huge"] = -(10**400)
+        self.parcels[0].address = "x" * 2_000_000
+
+    @zc.command
     def announce(self, address: str) -> None:
         self._mail.enqueue(address)
         self.timers.set(Depot.announce(address), after=3600)
@@ -59,10 +64,22 @@ class Depot(zc.Replicated):
         raise OSError(f"cannot reach {address}")
 
 
+@dataclass
+class BrokenDepot(Depot, name="Depot"):
+    @zc.command
+    def take(self, parcel: Parcel, count: int = 1) -> None:
+        raise KeyError(parcel.address)
+
+
 class Archive(ReplicatedDatabase):
-    migrations = {"table": 'CREATE TABLE "<img src=""x"">; --" ("<img>")'}
+    migrations = {
+        "table": 'CREATE TABLE "<img src=""x"">; --" ("<img>")',
+        "files": "CREATE TABLE files (a, b, c, d, e, f)",
+    }
 
     @zc.command
     def fill(self) -> None:
         for value in (None, b"\xff", 2**63 - 1, HOSTILE, *range(20)):
             self.db.execute('INSERT INTO "<img src=""x"">; --" VALUES (?)', [value])
+        for size in (2_000_000, 4_000_000, 3000):
+            self.db.execute("INSERT INTO files (a, f) VALUES (zeroblob(?1), ?1)", [size])

@@ -70,6 +70,8 @@ class MethodCounts:
         self._node = node
         self._replayed = replayed
         self._methods = defaultdict[str, MethodStatus](MethodStatus)
+        self.tracebacks: set[str] = set()
+        """The methods whose exceptions are in this node's log."""
         self._failed_at: dict[str, float] = {}
         self._logs = defaultdict[str, RefusalLog](lambda: RefusalLog(node.log, node.clock.seconds))
         node.lifecycle.problems.add_check(self._find_problems)
@@ -118,6 +120,7 @@ class MethodCounts:
 
     def log_exception(self, method: str, error: BaseException, stack: list[FrameSummary] | None = None) -> None:
         """Log the traceback of a call that has run here, unless one of its method was logged recently."""
+        self.tracebacks.add(method)
         self._logs[method].log(
             "At node {node}, a call of {method} has failed with {reason}, and has changed nothing:\n{traceback}",
             node=self._node.me.node_id,

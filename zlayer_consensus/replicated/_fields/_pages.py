@@ -44,18 +44,20 @@ class Page(NamedTuple):
             if node[0] == "class":  # its attributes in the order of their names, as in the result of a query
                 node[1] = dict(sorted(node[1].items()))
         kind, *nodes = shape[0]
+        at = 0 if self.total is None else nodes[-1]
+        item = shape[shape[at][1]] if shape[at][0] == "optional" else shape[at]
+        attributes = list(item[1]) if item[0] == "class" else None
         shown = []
         for stored, data in self.items:
             key = stored
             if self.total is not None and kind not in ("list", "deque"):
                 key = plain_to_json(without_class(shape, nodes[0], from_key(stored)))
-            at = 0 if self.total is None else nodes[-1]
             value = key if kind == "set" else plain_to_json(without_class(shape, at, loads(data)))
             shown.append(
                 {"key": key if isinstance(key, str) or self.total is None else json.dumps(key), "value": value}
             )
         # This holds the GIL, and so the event loop. For a large value, json.dumps would take many times as long.
-        return msgspec.json.encode({"total": self.total, "items": shown}) + b"\n"
+        return msgspec.json.encode({"total": self.total, "attributes": attributes, "items": shown}) + b"\n"
 
 
 class Pages:

@@ -63,17 +63,41 @@ const REMEDIES = {
   leader: "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs",
 };
 
-const explain = (name, { text, remedy }) => `${name} ${text}. What to do: ${remedy}`;
+const WITH_TRACEBACK = ["calls_fail", "release_failed", "schedule_fails", "timers_fail"]; // their subject is a method
 
-/** The remarks about a member, each with its text, and whether it needs attention. */
-function remarksOn(member, leader) {
+const explain = (name, { text, remedy }) => `${name} ${text}${remedy ? `. What to do: ${remedy}` : ""}`;
+
+/** The problems of a member, each with its name, and whether it needs attention. */
+function problemsOf(member, leader) {
   const { name, silence, status, votes } = member;
-  if (member.data_lost) return [{ text: `${name} runs without its data. What to do: see its log, or zconsensus status`, matters: true }];
-  if (!responds(member)) return silence ? [{ text: `${name} does not respond`, matters: true }] : [];
+  const outage = { name, severity: "error", matters: true };
+  if (member.data_lost) return [{ ...outage, text: "runs without its data", remedy: "see its log, or zconsensus status" }];
+  if (!responds(member)) return silence ? [{ ...outage, text: "does not respond" }] : [];
   // Without a leader no member is ready, which the verdict explains. Nor is a learner while it catches up.
   return status.problems
     .filter(({ kind }) => leader || kind !== "not_ready")
-    .map((problem) => ({ text: explain(name, problem), matters: votes || problem.kind !== "not_ready" }));
+    .map((problem) => ({ ...problem, name, matters: votes || problem.kind !== "not_ready" }));
+}
+
+/** A remedy that names the members with the traceback, which the member that reports a problem does not know. */
+function remedyFor({ kind, subject, remedy }, members) {
+  const names = members.filter((each) => each.status?.tracebacks?.includes(subject)).map((each) => each.name);
+  if (!names.length || !WITH_TRACEBACK.includes(kind)) return remedy;
+  const steps = remedy.split("; ").filter((each) => !each.includes("traceback"));
+  return [...steps, `the traceback is in the log of ${names.join(" and of ")}`].join("; ");
+}
+
+/** One remark for each different problem, errors first. */
+function remarksOn(problems, members) {
+  const alike = new Map();
+  for (const each of [...problems].sort((a, b) => (b.severity === "error") - (a.severity === "error"))) {
+    const key = explain("", each);
+    alike.set(key, [...(alike.get(key) ?? []), each]);
+  }
+  return [...alike.values()].map(([first, ...others]) => {
+    const also = others.length ? `. The same holds for ${others.map((each) => each.name).join(", ")}` : "";
+    return explain(first.name, { text: first.text + also, remedy: remedyFor(first, members) });
+  });
 }
 
 /** Count the voters that pass a test, in the quorum with the smallest margin. A joint configuration has two. */
@@ -90,8 +114,8 @@ function weakest({ members, quorums }, test) {
 export function judge(state) {
   const { members, quorums } = state;
   const leader = leaderOf(members);
-  const found = members.flatMap((each) => remarksOn(each, leader));
-  const remarks = found.map((each) => each.text);
+  const found = members.flatMap((each) => problemsOf(each, leader));
+  const remarks = remarksOn(found, members);
   if (!quorums.length) {
     const { name, status } = members[0];
     const summary = status.problems.length ? explain(name, status.problems[0]) : `${name} is starting.`;

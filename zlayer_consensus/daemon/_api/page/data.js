@@ -7,6 +7,7 @@ const PAGE = 20; // items or rows
 const CALLS = 10; // of each method
 const TIMEOUT_MS = 15_000;
 const LONGEST_CELL = 2000; // characters
+const LARGEST_VALUE = 32_000; // bytes that are read from a column of a table
 const TABLES = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT GLOB 'sqlite_*' AND name != 'zconsensus_records' ORDER BY name";
 
 const find = (id) => document.getElementById(id);
@@ -19,9 +20,9 @@ function make(tag, ...children) {
   return element;
 }
 
-/** Keep the digits of a large integer, which a double would round. Older browsers cannot, and get a mark. */
+/** Keep the digits of a large integer, which a double would round, or make infinite. Older browsers cannot, and get a mark. */
 function exact(_key, value, context) {
-  if (!Number.isInteger(value) || Number.isSafeInteger(value)) return value;
+  if (typeof value !== "number" || Math.abs(value) <= Number.MAX_SAFE_INTEGER) return value;
   return JSON.rawJSON ? JSON.rawJSON(context.source) : `about ${value}`;
 }
 
@@ -43,12 +44,15 @@ async function ask(route, options, body) {
 
 function fieldSource({ name, type, items }) {
   async function read(offset, key) {
-    const { total, items } = await ask("fields", key ? { name, key } : { name, offset, limit: PAGE });
-    if (total === null) return { columns: ["Value"], rows: [[JSON.stringify(items[0].value)]], note: type };
+    const { total, items, attributes } = await ask("fields", key ? { name, key } : { name, offset, limit: PAGE });
+    const columns = attributes ?? ["Value"];
+    const text = (value) => (typeof value === "string" ? value : JSON.stringify(value));
+    const cells = ({ value }) => attributes?.map((each) => text(value && value[each])) ?? [JSON.stringify(value)];
+    if (total === null) return { columns, rows: items.map(cells), note: type };
     const end = offset + items.length;
     return {
-      columns: ["Key", "Value"],
-      rows: items.map((each) => [each.key, JSON.stringify(each.value)]),
+      columns: ["Key", ...columns],
+      rows: items.map((each) => [each.key, ...cells(each)]),
       next: !key && end < total ? end : undefined,
       note: key ? type : `${type} · ${range(offset, end)} of ${number.format(total)}`,
     };
@@ -56,11 +60,20 @@ function fieldSource({ name, type, items }) {
   return { title: name, hasKeys: items !== null, read };
 }
 
+const quoted = (name) => `"${name.replaceAll('"', '""')}"`;
+
+/** Select a column so that it cannot exceed the limits of a response. Unlike substr, octet_length loads no value. */
+const shortened = (column) => `CASE
+  WHEN octet_length(${column}) > ${LARGEST_VALUE} THEN format('(%s of %,d bytes)', typeof(${column}), octet_length(${column}))
+  WHEN length(${column}) > ${LONGEST_CELL} THEN substr(${column}, 1, ${LONGEST_CELL + 1})
+  ELSE ${column} END AS ${column}`;
+
 function tableSource([name]) {
   const cell = (value) => (value === null ? "NULL" : value.hex !== undefined ? `x'${value.hex}'` : (value.rawJSON ?? String(value)));
   async function read(offset) {
-    const sql = `SELECT * FROM "${name.replaceAll('"', '""')}" LIMIT ${PAGE + 1} OFFSET ${offset}`;
-    const { columns, rows, more } = await ask("sql", {}, { sql });
+    const { columns } = await ask("sql", {}, { sql: `SELECT * FROM ${quoted(name)} LIMIT 0` });
+    const sql = `SELECT ${columns.map(quoted).map(shortened).join(", ")} FROM ${quoted(name)} LIMIT ${PAGE + 1} OFFSET ${offset}`;
+    const { rows, more } = await ask("sql", {}, { sql });
     if (more && !rows.length) return { columns, rows, next: offset + 1, note: `Row ${offset + 1} is too large to show` };
     const shown = rows.slice(0, PAGE);
     const end = offset + shown.length;
@@ -128,7 +141,7 @@ function show(source, offsets = [0], key = "") {
   find("data-key").value = key;
   load(() => source.read(offsets.at(-1), key), ({ columns, rows, next, note }) => {
     const cut = (text) => (text.length > LONGEST_CELL ? `${text.slice(0, LONGEST_CELL)}… (cut)` : text);
-    const line = (tag, texts) => make("tr", ...texts.map((text) => make(tag, cut(text))));
+    const line = (tag, texts) => make("tr", ...texts.map((text) => make(tag, make("div", cut(text)))));
     find("data-rows").replaceChildren(make("thead", line("th", columns)), make("tbody", ...rows.map((row) => line("td", row))));
     find("data-note").textContent = note;
     Object.assign(find("data-previous"), { disabled: offsets.length < 2, onclick: () => show(source, offsets.slice(0, -1)) });
