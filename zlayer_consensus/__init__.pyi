@@ -24,6 +24,7 @@ from .errors import ResultUnavailable as ResultUnavailable
 from ._encoding.raft_types import Command as Command
 from .replicated import command as command
 from .replicated import current_task as current_task
+from .replicated import Index as Index
 from .replicated import query as query
 from .replicated import task as task
 from .replicated import Replicated as Replicated

@@ -102,6 +102,17 @@ def _rename(data: Any) -> None:
 
 
 @dataclass
+class Indexed(Seats, name="Seats"):
+    migrations = MappingProxyType({"upper": lambda data: data["holds"]["A2"].update(customer="Bert")})
+    by_customer = zc.Index("holds", "customer")
+
+
+@dataclass
+class WronglyIndexed(Seats, name="Seats"):
+    by_buyer = zc.Index("holds", "buyer")
+
+
+@dataclass
 class Renamed(RenamedWithoutMigration, name="Seats"):
     """It has lost ``divide``, and the method of its timers."""
 

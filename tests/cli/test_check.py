@@ -66,6 +66,13 @@ def test_changed_calls_and_migrations_are_listed_and_timers_without_a_method_are
     assert [each.partition(",")[0] for each in found["timers"]] == ["2 timers of _expire cannot be decoded"]
 
 
+def test_new_index_passes_unless_it_names_an_unknown_attribute(seats: Path) -> None:
+    code, found = check(releases.Indexed, seats)
+    assert (code, found["error"], found["calls"]) == (0, "", [])
+    wrong = run("check", name_of(releases.WronglyIndexed), seats)
+    assert wrong.exit_code and "the items have no attribute 'buyer'" in wrong.output
+
+
 def test_field_that_is_dropped_without_a_migration_is_listed(seats: Path) -> None:
     assert "unused    holds stays in the data" in run("check", name_of(releases.WithoutFields), seats).stdout
 

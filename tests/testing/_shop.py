@@ -172,6 +172,7 @@ class Fields1(Shop, name="shop"):
     notes: dict[int, str] = field(default_factory=dict)
     tags: set[int] = field(default_factory=set)
     recent: deque[int] = field(default_factory=deque)
+    by_key = zc.Index(counts)
 
     def raise_count(self, key: int, amount: int) -> int:
         self.counts[key] = self.counts.get(key, 0) + amount
@@ -192,7 +193,7 @@ class Fields1(Shop, name="shop"):
         return self.tags.pop()
 
     def dump(self) -> Contents:
-        return Contents(dict(self.counts), dict(self.notes), set(self.tags), list(self.recent))
+        return Contents(self.by_key(), dict(self.notes), set(self.tags), list(self.recent))
 
 
 def _double(data: dict[str, Any]) -> None:

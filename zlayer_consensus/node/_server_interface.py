@@ -152,6 +152,14 @@ class ServerInterface:
 
     # For the daemon alone.
 
+    def read_index(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
+        """Like :meth:`ConsensusNode.ensure_linearizable`, but redirect a client while this member prepares its state.
+
+        :meta private:
+        """
+        parts = self._runtime.parts
+        return self._reads.read(None, timeout, False, False if parts and parts.applied.why_unreadable else forward)
+
     def query_encoded(self, query: Query[Any], timeout: float, stale: bool) -> Deferred[bytes]:
         """Like :meth:`ConsensusNode.query`, but the caller has waited for a read index, and the result stays encoded.
 

@@ -4,6 +4,7 @@ from ._class import Replicated as Replicated
 from ._definition import declared_fields as declared_fields
 from ._definition import Definition as Definition
 from ._draft import Workspace as Workspace
+from ._index import Index as Index
 from ._machine import ClassMachine as ClassMachine
 from ._methods import command as command
 from ._methods import query as query

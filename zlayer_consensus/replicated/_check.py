@@ -163,6 +163,8 @@ class StateCopy:
         )
         if found.error:
             return found
+        while machine.count_unindexed():  # as at a member, so that the migration takes as long as there
+            machine.build_indexes()
         started = time.perf_counter()
         with closing(machine.draft()) as draft:
             migrated = draft.migrate(self._context, cluster_id)

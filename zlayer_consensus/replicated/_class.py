@@ -17,6 +17,7 @@ from .._util.addresses import name_rule
 from .._util.functions import check_function
 from ..errors import DomainError
 from ._definition import Definition, check_fields, definition_of, mark_constants
+from ._index import Index
 from ._listing import change_call
 from ._methods import Method, command
 from ._records import ATTEMPT_LOST, HELD_MS, INVALID_RESULT, LEADER_CHANGED, RETURNED, StoredCall
@@ -193,6 +194,8 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
         return "needs @command, @query or @task as its first, outermost decorator"
     elif isinstance(value, cached_property):
         return "would store something that is not replicated; use a property"
+    elif isinstance(value, Index) and is_annotated:
+        return "is an index, and no field of the state; remove its annotation"
     elif is_annotated or isinstance(value, Field):  # make_dataclass may add the annotations later
         pass
     elif _ATTRIBUTE.fullmatch(name) and not (callable(value) or hasattr(value, "__get__")):

@@ -158,6 +158,13 @@ class ClassMachine(ABC):
 
         return self._in_thread("timers", updated).addCallback(partial(setattr, self, "records"))
 
+    def count_unindexed(self) -> int:
+        """See :meth:`IEvaluatingMachine.count_unindexed`."""
+        return 0
+
+    def build_indexes(self) -> None:  # noqa: B027 - the indexes of a database are in its snapshot
+        """See :meth:`IEvaluatingMachine.build_indexes`."""
+
     def draft(self) -> IDraft:
         """See :meth:`IEvaluatingMachine.draft`."""
         return Draft(self.definition, self._code, self.records.copy(), self._workspace())

@@ -30,8 +30,8 @@ class ChunkSizes:
     :param batch_bytes: a batch of proposals is complete when it has this many bytes.
     :param part_bytes: bytes of a migration's changes in one entry.
     :param session_bytes: bytes of client sessions' replies in one chunk of a snapshot.
-    :param encode_step_seconds: if positive, the pause after each step of encoding a ``FunctionStateMachine``. Without
-        it, the work would take no time on a simulated clock, and never be interrupted.
+    :param encode_step_seconds: if positive, the pause after each step of encoding a ``FunctionStateMachine``, or of
+        building indexes. Without it, the work would take no time on a simulated clock, and never be interrupted.
     """
 
     apply_bytes: int = 256 << 10

@@ -1,4 +1,4 @@
-"""Every member's side of evaluation: it applies the changes in committed entries, and gives out their outcomes."""
+"""Every member's side of evaluation: it applies committed changes, gives out their outcomes, and builds indexes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ from ...raft import Entry, EntryKind
 from ...status import Status
 from ...storage import ApplyContext
 from .._application._state_changes import Change, CommandApplied, SnapshotRestored, TimerFired
+from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import Found
 from .._execution._processor import Outcome
 from .._execution._replies import KeptReply, SharedReplies, open_reply
 from .._processor_parts import ProcessorParts
+from .._state._applied import SLICE_SECONDS
 from ._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
 from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
@@ -32,6 +34,9 @@ _CLOCK_SECONDS: Final = 60.0
 """So far may the wall clocks of the members be apart."""
 _VOID_SECONDS: Final = 3600.0
 """For so long, a void entry is reported."""
+_REST_SECONDS: Final = 0.001
+"""Between two slices of indexing. It is shorter than for other background work, because a deploy waits for this."""
+_FIRST_LOG_SECONDS, _LOG_SECONDS = 1.0, 5.0
 
 
 class _Step(NamedTuple):
@@ -211,3 +216,45 @@ class ChangeApplier(Part):
 def _failure_or(refusal: DomainError) -> DomainError | CallFailed:
     error: ConsensusError = for_python(refusal)
     return error if isinstance(error, CallFailed) else refusal
+
+
+class IndexBuilder(Part):
+    """Withholds the state until its indexes are complete. A lookup would decode a whole field before that."""
+
+    def __init__(self, node: NodeContext, parts: ProcessorParts, machine: IEvaluatingMachine) -> None:
+        super().__init__(node)
+        self._state, self._pauses, self._released = parts.applied, parts.pauses, parts.state_released
+        self._machine = machine
+        self._timer = Timer(node.clock, self._slice)
+        self._delay = node.chunk_sizes.encode_step_seconds
+        self._started = self._log_at = 0.0
+
+    def start(self) -> None:
+        """Begin, or begin again, after a snapshot was loaded."""
+        if self._machine.count_unindexed():
+            self._state.why_unreadable = "it builds its indexes"
+            self._started = self._clock.seconds()
+            self._log_at = self._started + _FIRST_LOG_SECONDS
+            self._timer.start(self._delay)
+
+    def _slice(self) -> None:
+        machine, seconds = self._machine, self._clock.seconds
+        end = seconds() + SLICE_SECONDS
+        while machine.count_unindexed() and not self._pauses.is_paused:  # in a pause, a thread may use the state
+            machine.build_indexes()
+            if self._delay or seconds() >= end:
+                break
+        if not (count := machine.count_unindexed()):
+            self._finish()
+            return
+        self._timer.start(self._delay or _REST_SECONDS)
+        if seconds() >= self._log_at:
+            self._log_at = seconds() + _LOG_SECONDS
+            text = "node {node} has yet to index {count:,} items; until then it votes, but runs no methods"
+            self._log.info(text, node=self._me.node_id, count=count)
+
+    def _finish(self) -> None:
+        if (seconds := self._clock.seconds() - self._started) >= _FIRST_LOG_SECONDS:
+            self._log.info("node {node} has built its indexes in {s:.0f} s", node=self._me.node_id, s=seconds)
+        self._state.why_unreadable = ""
+        self._released()

@@ -209,6 +209,12 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def explain(one: bytes, other: bytes) -> str:
         """Name the parts of the state in which two digests differ; an empty string if that is not known."""
 
+    def count_unindexed() -> int:
+        """Return the number of items that ``restore`` has left to be indexed. Until that is 0, lookups are slow."""
+
+    def build_indexes() -> None:
+        """Index a few of these items. It is not called while the Deferred of ``apply`` is pending."""
+
     def draft() -> IDraft:
         """Return a draft of the applied state. It is not affected when the changes that it has produced are applied."""
 

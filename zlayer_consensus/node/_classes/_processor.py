@@ -23,7 +23,7 @@ from .._execution._replies import call_failed
 from .._execution._runner import time_limit_error
 from .._execution._timers import Timers
 from .._processor_parts import ProcessorParts
-from ._applying import ChangeApplier
+from ._applying import ChangeApplier, IndexBuilder
 from ._evaluator import Evaluator
 from ._interfaces import IEvaluatingMachine, PausingQuery
 from ._queries import PausingQueries, ThreadedQueries
@@ -54,6 +54,8 @@ class EvaluatingProcessor(CommandProcessor):
         self.release: Releases = Releases(node, parts, machine, changed=lambda: self.evaluator.update())
         self.evaluator: Evaluator = Evaluator(node, parts, machine, self.release)
         self.applier = ChangeApplier(node, parts, machine, self.evaluator.forget, self._stop_applying)
+        self._indexes = IndexBuilder(node, parts, machine)
+        self._indexes.start()
         self.timers = Timers(
             node,
             core,
@@ -163,8 +165,9 @@ class EvaluatingProcessor(CommandProcessor):
         return "it has only a part of a migration" if self.applier.parts else ""
 
     def restored(self) -> None:
-        """Drop the parts of a migration."""
+        """Drop the parts of a migration, and index the new state."""
         self.applier.parts.clear()
+        self._indexes.start()
 
     def digest(self) -> object:
         """Ask the machine."""

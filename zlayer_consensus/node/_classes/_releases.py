@@ -103,7 +103,7 @@ class Releases(Part, OwnRelease):
     def status(self) -> ReleaseStatus:
         """Return the release as it is reported. While the log is replayed, the state says nothing about its fitness."""
         own, core = self._own(), self._core
-        can_lead = not (own.unfit or self._space.full or self._lifecycle.leaving)
+        can_lead = not (own.unfit or self._space.full or self._lifecycle.leaving or self._state.why_unreadable)
         has_barriers = bool(self._config.barrier_interval_ms)
         if has_barriers and not (self._has_passed_barrier(-inf) or (core.leads and self._state.term == core.term)):
             # A later entry may make the release fit, or accept it.
@@ -220,7 +220,9 @@ class Releases(Part, OwnRelease):
 
     def _hold_time(self) -> None:
         """Nobody can renew anything while no command runs."""
-        self._core.hold_time(self._is_migrating or bool(self._own().unfit or self._awaited()))
+        self._core.hold_time(
+            self._is_migrating or bool(self._own().unfit or self._awaited() or self._state.why_unreadable)
+        )
 
     def _find_problems(self, status: Status) -> Iterator[Found]:
         if (own := status.release) is None:
@@ -329,7 +331,7 @@ class Releases(Part, OwnRelease):
     def _review(self) -> None:
         """Start or end the probation of this leader's release, and log that."""
         own, node_id = self._own(), self._me.node_id
-        if self._stays() and not own.unfit:
+        if self._stays() and not own.unfit and not self._state.why_unreadable:
             self.probation.review(self._voters())
         seconds = self.probation.seconds_left() if self.is_leading else None
         if seconds is not None and not self._is_on_probation:

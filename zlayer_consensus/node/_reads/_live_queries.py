@@ -142,7 +142,7 @@ class LiveQueries(Part):
 
         :raises MemberUnfit, NotLeader: if so.
         """
-        if not (self._release.may_read() and self._release.is_leading):
+        if self._state.why_unreadable or not (self._release.may_read() and self._release.is_leading):
             raise self._not_leader()
 
     def wait(

@@ -26,7 +26,7 @@ from ._pages import Pages
 from ._read_sets import RecordingStore, written_by
 from ._shapes import Fit
 from ._stand_in import Cache
-from ._store import RECORDS, SHAPE, Change, Store, count_items, decode_changes, encode_change, is_one_change
+from ._store import RECORDS, SHAPE, Change, Store, decode_changes, encode_change, is_one_change
 from ._view import Access
 from ._workspace import FieldsWorkspace, additions
 
@@ -36,6 +36,8 @@ _MANY_ITEMS: Final = 10_000
 """Changing more items could block the event loop, so that is done on a copy, in a thread."""
 _BYTES_PER_ITEM: Final = 1 << 10
 """So many bytes take about as long as one more item."""
+_INDEXED_PER_STEP: Final = 100
+"""Indexing so many small items takes about a millisecond."""
 _DIGEST_BYTES: Final = 16
 
 
@@ -55,6 +57,7 @@ class FieldsMachine(ClassMachine):
     def __init__(self, definition: Definition) -> None:
         super().__init__(definition)
         self._store = Store()
+        self._store.add_indexes(definition.indexes)
         self._fitted: tuple[object, object, Fit] | None = None
         """The latest result of :meth:`_fit`, after what it depends on."""
         self._idle: list[Access] = []
@@ -106,10 +109,10 @@ class FieldsMachine(ClassMachine):
             if (change := next(rest, None)) is None:
                 if self._written is not None:
                     self._wrote(written_by(decoded, store))
-                store.apply(decoded)
+                store.apply(decoded, self._written)
                 return None
             decoded.append(change)
-            work += count_items(change)
+            work += store.work_of(change)
 
         def applied() -> Store:
             made = store.copy()
@@ -121,6 +124,19 @@ class FieldsMachine(ClassMachine):
     def _replace(self, store: Store) -> None:
         self._store = store
         self._wrote()
+
+    def count_unindexed(self) -> int:
+        """See :meth:`IEvaluatingMachine.count_unindexed`."""
+        return sum(len(each.missing) for each in self._store.indexes.values())
+
+    def build_indexes(self) -> None:
+        """See :meth:`IEvaluatingMachine.build_indexes`."""
+        for name, indexes in self._store.indexes.items():
+            if indexes.missing:
+                table = self._store.fields[name]
+                work_per_item = 1 + self._store.size_of(name) // (len(table) + 1) // _BYTES_PER_ITEM
+                indexes.build(table, max(1, _INDEXED_PER_STEP // work_per_item))
+                return
 
     # Reads
 
@@ -175,7 +191,7 @@ class FieldsMachine(ClassMachine):
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
         """See :meth:`IStateMachine.snapshot`."""
-        return _chunks(self._store.copy(), self.records.items.copy())
+        return _chunks(self._store.copy(with_indexes=False), self.records.items.copy())
 
     def state_digest(self) -> Deferred[bytes]:
         """See :meth:`IStateDigest.state_digest`. It is the hash of a snapshot."""
@@ -210,6 +226,7 @@ class FieldsMachine(ClassMachine):
                 store.apply([change])
         if data:
             raise ValueError("it ends in the middle of a change")
+        store.add_indexes(self.definition.indexes)
         self.records = records
         self._replace(store)
 

@@ -1,4 +1,4 @@
-"""The parts of a store that a query reads, and that changes write: a whole field, or one key of a table."""
+"""The parts of a store that a query reads, and that changes write: a field, a key of a table, a prefix of an index."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from ..._read_sets import EVERYTHING, MAX_WRITTEN, ReadSet
+from .._index import Entry, Lookup
 from ._store import DELETE, DROP, PUT, SHAPE, TABLE, Change, Store, Table, to_key
 
 
@@ -14,15 +15,20 @@ class RecordingStore:
 
     def __init__(self, store: Store, reads: ReadSet) -> None:
         self.fields = self
-        self._fields = store.fields
+        self._store = store
         self._reads = reads
 
     def get(self, name: str) -> Any:
         """Return a stored field. Only a table can be read in part."""
-        if type(stored := self._fields.get(name)) is dict:
+        if type(stored := self._store.fields.get(name)) is dict:
             return _RecordingTable(name, stored, self._reads)
         self._reads.add(hash((name,)))
         return stored
+
+    def find(self, lookup: Lookup) -> Iterator[Entry] | None:
+        """See :meth:`Store.find`."""
+        self._reads.add(hash((lookup.declared.field, lookup.declared.attributes, lookup.prefix)))
+        return self._store.find(lookup)
 
 
 class _RecordingTable:

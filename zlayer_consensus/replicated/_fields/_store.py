@@ -1,12 +1,15 @@
-"""The stored fields, and the changes that can be applied to them. Nothing here knows a class, or decodes an item."""
+"""The stored fields, and the changes that can be applied to them. Nothing here runs code of a class."""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
+from itertools import zip_longest
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from ..._encoding import cbor
 from ..._encoding.plain import CBOR_DEPTH, MARKERS, Walk, dumps, has_text_keys, open_container, unwrap, wrap
+from .._index import DeclaredIndex, Entry, Lookup
+from ._indexes import Indexes
 
 Change: TypeAlias = list[Any]
 """One of the following kinds, the name of a field, and arguments; see ``docs/internals/snapshot-format.rst``."""
@@ -21,6 +24,8 @@ _LENGTH_BYTES: Final = 4
 _SIMPLE: Final = frozenset((str, bytes, bool, type(None)))
 _MOVES_PER_ITEM: Final = 32
 """Moving so many items of a sequence takes about as long as adding one."""
+_WORK_PER_INDEX: Final = 4
+"""For each of its indexes, changing an item counts as changing so many more."""
 _OVERHEAD: Final = 8
 """The bytes that a key counts for in the size of a store."""
 
@@ -183,6 +188,8 @@ class Store:
         self.shapes: dict[str, bytes] = {}
         """The encoded shape of each field. Each change replaces the dict."""
         self._sizes: dict[str, int] = {}
+        self.indexes: dict[str, Indexes] = {}
+        """Those of this release, by field."""
 
     @property
     def size(self) -> int:
@@ -193,20 +200,44 @@ class Store:
         """Return at least the bytes of all items of a field."""
         return self._sizes.get(name, 0)
 
-    def copy(self) -> Store:
+    def add_indexes(self, declared: list[DeclaredIndex]) -> None:
+        """Keep indexes from now on. They have yet to be built for the present items."""
+        for name in dict.fromkeys(each.field for each in declared):
+            indexes = self.indexes[name] = Indexes(name, [each for each in declared if each.field == name])
+            indexes.use_shape(self.shapes.get(name))
+            indexes.reset(self.fields.get(name, {}))
+
+    def find(self, lookup: Lookup) -> Iterator[Entry] | None:
+        """See :meth:`Indexes.find`. None is also for an index that a subclass has overridden."""
+        indexes = self.indexes.get(lookup.declared.field)
+        return indexes.find(lookup) if indexes is not None and lookup.declared in indexes.declared else None
+
+    def work_of(self, change: Change) -> int:
+        """Return the work of applying a change, in items of a field without an index."""
+        if change[1] not in self.indexes:
+            return count_items(change)
+        items = len(self.fields.get(change[1], ())) if change[0] == SHAPE else count_items(change)
+        return items * (1 + _WORK_PER_INDEX * len(self.indexes[change[1]].declared))
+
+    def copy(self, with_indexes: bool = True) -> Store:
         """Return a store that can be changed independently. The items are shared, since they are immutable."""
         made = Store()
         made.fields = {name: each if type(each) is bytes else each.copy() for name, each in self.fields.items()}
         made.shapes, made._sizes = self.shapes, self._sizes.copy()
+        if with_indexes:
+            made.indexes = {name: each.copy() for name, each in self.indexes.items()}
         return made
 
-    def apply(self, changes: Iterable[Change]) -> None:
+    def apply(self, changes: Iterable[Change], written: set[int] | None = None) -> None:
         """Make changes in place.
 
+        :param written: gets the parts of indexes that have new entries, for live queries.
         :raises ValueError: if one is of an unknown kind.
         """
         fields, sizes = self.fields, self._sizes
         for kind, name, *arguments in changes:
+            if name in self.indexes:
+                self._update_indexes(kind, name, arguments, written)
             if kind == VALUE:
                 fields[name], sizes[name] = arguments[0], len(arguments[0])
             elif kind == PUT:
@@ -226,6 +257,21 @@ class Store:
                 self.shapes = {other: shape for other, shape in self.shapes.items() if other != name}
             else:
                 raise ValueError(f"a change of the field {name} has the unknown kind {kind!r}")
+        for name in self.indexes:  # only now, since items have their former type until all of a migration is applied
+            if (indexes := self.indexes[name]).is_outdated:
+                indexes.reset(fields[name])
+                indexes.build(fields[name], len(fields[name]))
+
+    def _update_indexes(self, kind: int, name: str, arguments: list[Any], written: set[int] | None) -> None:
+        """Let the indexes follow a change that is about to be made."""
+        indexes = self.indexes[name]
+        if kind in (PUT, DELETE):
+            for key, item in zip_longest(map(to_key, arguments[0]), arguments[1] if kind == PUT else ()):
+                indexes.move(key, self.fields[name].get(key), item, written)
+        elif kind == TABLE:
+            indexes.reset({})
+        elif kind in (SHAPE, DROP):
+            indexes.use_shape(arguments[0] if kind == SHAPE else None)
 
 
 def _put(table: Table, keys: list[Any], items: list[bytes]) -> int:

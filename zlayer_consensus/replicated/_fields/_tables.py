@@ -16,10 +16,12 @@ from collections.abc import (
     ValuesView,
 )
 from functools import cached_property
+from heapq import merge
 from itertools import chain, filterfalse
 from typing import Any, ClassVar, Final, Self
 
 from ..._encoding.plain import Problem, real
+from .._index import Entry, Lookup
 from ._changes import deletes, puts
 from ._stand_in import Collection, Reader, on_copy
 from ._store import TABLE, Change, Table
@@ -231,6 +233,17 @@ class DictField(_Table, MutableMapping[Any, Any]):
 
     def _real_copy(self) -> Any:
         return dict(self.items())
+
+    def _find(self, lookup: Lookup, stored: Iterator[Entry] | None) -> Iterable[Entry]:
+        """Return the entries of a lookup, given those that the store has found, if it could."""
+        if stored is None or self._is_cleared:
+            return lookup.select(self)
+        reader, used, gone = self._reader, self._used, self._gone
+        if not reader.codec.has_plain_keys:
+            stored = ((entry, reader.key(key)) for entry, key in stored)
+        untouched = (each for each in stored if each[1] not in gone and each[1] not in used)
+        # Any item that was handed out may have been changed in place.
+        return merge(untouched, lookup.select(used), lookup.select(self._new), reverse=lookup.reverse)
 
     def get(self, key: Any, default: Any = None, /) -> Any:
         """Return the item of a key, or the default."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from functools import cache
@@ -15,6 +15,7 @@ from ..._encoding.plain import StandIn, real
 from ..._encoding.typed import field_names, is_class_type
 from ..._util.threads import Interrupted
 from ...errors import DomainError
+from .._index import Entry, Lookup
 from ._changes import replacement
 from ._codec import WHOLE, FieldCodec, Unknowns, too_large
 from ._sequences import DequeField, ListField
@@ -155,6 +156,13 @@ class View:
         self._codec(name)
         self._values[name] = value
         self._uses.assignments += 1
+
+    def find(self, lookup: Lookup) -> Iterable[Entry]:
+        """Return the entries of a lookup, as this call has left them."""
+        items = self.get(name := lookup.declared.field)
+        if type(items) is DictField and items is self._stand_ins.get(name):  # otherwise the call has assigned another
+            return items._find(lookup, self._store.find(lookup))
+        return lookup.select(items)
 
     def all_values(self) -> dict[str, Any]:
         """Return the values of all fields. Changing the dict assigns to them."""

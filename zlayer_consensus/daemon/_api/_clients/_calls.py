@@ -177,7 +177,7 @@ class CallsApi:
         elif group.kind is CallKind.STALE_QUERY:
             self._start_after(maybeDeferred(self._node.read_state, lambda _: None, timeout=wait, stale=True), group)
         else:
-            self._start_after(maybeDeferred(self._node.ensure_linearizable, timeout=wait), group)
+            self._start_after(maybeDeferred(self._node.serving.read_index, timeout=wait), group)
 
     def _start_after(self, waiting: Deferred[Any], group: _Group, has_turn: bool = False) -> None:
         """Start the remaining calls when a Deferred fires. If it fails, so do they."""

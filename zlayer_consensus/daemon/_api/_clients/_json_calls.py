@@ -42,7 +42,7 @@ class JsonCalls:
             end = self._node.clock.seconds() + (given.timeout or self._timeout)
             need(client, Right.READ, "send queries")
             if not given.stale:
-                await self._node.ensure_linearizable(**given.keywords)
+                await self._node.serving.read_index(**given.keywords)
             result = await self.query(client, data, timeout=self._calls.left(end), stale=given.stale)
         else:
             options: dict[str, Any] = {"session": 0, "sequence": 0} | write_options(request.head)

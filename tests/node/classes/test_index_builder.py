@@ -1,0 +1,123 @@
+"""Members that build their indexes after they have loaded a snapshot."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import ClassTestCase
+from zlayer_consensus.errors import TransferFailed
+from zlayer_consensus.node import ChunkSizes
+
+_BUILDING = "it builds its indexes"
+
+
+@dataclass
+class Card:
+    room: int
+
+
+@dataclass
+class Plain(zc.Replicated, name="board"):
+    cards: dict[int, Card] = field(default_factory=dict)
+
+    @zc.command
+    def put(self, keys: list[int], room: int) -> None:
+        self.cards.update(dict.fromkeys(keys, Card(room)))
+
+    @zc.query
+    def keys(self, room: int) -> list[int]:
+        return sorted(key for key, card in self.cards.items() if card.room == room)
+
+
+@dataclass
+class Indexed(Plain, name="board"):
+    by_room = zc.Index[int, Card]("cards", "room")
+
+    @zc.query
+    def keys(self, room: int) -> list[int]:
+        return list(self.by_room(room))
+
+
+class IndexBuilderTests(ClassTestCase):
+    chunk_sizes = ChunkSizes(encode_step_seconds=3.0)  # so that 400 items take 12 s
+
+    def fill(self, kind: type, *ids: int) -> zc.ConsensusNode:
+        if (first := self.start(kind, *ids)).node_id != 1:
+            self.cluster.run(1)
+            self.cluster.result(first.transfer_leadership(1))
+        self.propose(Plain.put(list(range(400)), 0))
+        self.cluster.run(1)
+        return self.cluster.nodes[1]
+
+    def ready(self, node: zc.ConsensusNode) -> None:
+        self.cluster.run(12)
+        self.cluster.result(node.wait.ready())
+
+    def test_member_counts_for_a_majority_while_it_builds_but_is_neither_ready_nor_handed_the_lead(self) -> None:
+        leader = self.fill(Indexed, 1, 2, 3)
+        builder = self.restart(2)
+        self.kill(3)
+        self.cluster.run(4)
+        self.propose(Plain.put([0, 399, 400], 1))  # one that it has indexed, one that it has not, and a new one
+        self.assertRaises(TransferFailed, self.cluster.result, leader.transfer_leadership(2))
+        self.failureResultOf(builder.serving.read_index(), zc.NotLeader)  # clients go elsewhere
+        self.assertRaises(zc.NotLeader, builder.serving.check_live_queries)
+        local = builder.query(Plain.keys(1), stale=True, timeout=30)
+        self.cluster.run(1)
+        self.assertNoResult(local)
+        self.assertEqual(builder.metrics().not_ready, _BUILDING)
+        self.ready(builder)
+        self.assertEqual(self.successResultOf(local), [0, 399, 400])
+        self.assertEqual(self.query(Plain.keys(0), builder), list(range(1, 399)))
+        self.assertIn("node 2 has yet to index 300 items", str(self.lines))
+        self.assertIn("node 2 has built its indexes in 12 s", str(self.lines))
+
+    def test_member_that_wins_an_election_while_it_builds_hands_over(self) -> None:
+        self.fill(Indexed, 1, 2, 3)
+        builder = self.restart(2)
+        self.cluster.run(1)
+        self.cluster.isolate(self.cluster.nodes[3])
+        self.propose(Plain.put([0], 1))  # now only the builder can follow the leader
+        self.kill(1)
+        self.cluster.network.heal()
+        self.cluster.run(8)
+        self.propose(Plain.put([1], 1))
+        self.assertEqual((self.cluster.leader().node_id, builder.metrics().not_ready), (3, _BUILDING))
+
+    def test_only_voter_holds_calls_and_the_cluster_time_while_it_builds(self) -> None:
+        self.fill(Indexed, 1)
+        node = self.restart(1)
+        self.cluster.run(4)
+        before, call = node.serving.elapsed_ms, node.propose(Plain.put([0], 1), timeout=30)
+        self.cluster.run(6)
+        self.assertNoResult(call)
+        self.assertEqual(node.serving.elapsed_ms, before)
+        self.ready(node)
+        self.assertEqual(self.query(Plain.keys(1)), [0])
+
+    def test_release_with_a_new_index_is_on_probation_only_after_it_is_built_and_can_be_rolled_back(self) -> None:
+        self.fill(Plain, 1, 2, 3)
+        builder = self.restart(2, Indexed, probation=30)
+        self.cluster.run(10)
+        self.propose(Plain.put([0], 1))
+        self.assertEqual(self.cluster.leader().node_id, 1)
+        self.cluster.run(5)
+        release = builder.metrics().release
+        assert release is not None
+        self.assertGreater(release.probation_seconds or 0, 26)
+        self.assertEqual(self.query(Plain.keys(1), builder), [0])
+        old = self.restart(2, Plain)
+        self.cluster.result(old.wait.ready())
+        self.propose(Plain.put([1], 1))
+        self.assertEqual(self.query(Plain.keys(1), old), [0, 1])
+
+    def test_new_member_indexes_the_snapshot_of_the_leader(self) -> None:
+        leader = self.fill(Indexed, 1)
+        self.cluster.result(leader.snapshot())
+        learner = self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, self.cluster.address(2)))
+        self.cluster.run(4)
+        self.assertEqual(learner.metrics().not_ready, _BUILDING)
+        self.ready(learner)
+        self.assertEqual(len(self.query(Plain.keys(0), learner)), 400)
