@@ -1,6 +1,7 @@
 """A small ZLayer: a cluster that runs containers on its machines, and each of them only once.
 
-Start it three times, with the arguments 1, 2 and 3.
+Start it three times, with the arguments 1, 2 and 3. Containers are just commands here. Two copies of one must never
+run, even if a machine is cut off. So each machine holds a lease, and kills its containers when that expires.
 """
 
 import json

@@ -12,6 +12,7 @@ from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 from queue import SimpleQueue
+from typing import Any
 
 import pytest
 
@@ -134,43 +135,84 @@ def test_waiting_workers_do_each_job_once_despite_leader_failure(deployment: Dep
 
 
 @pytest.mark.skipif(None in browser.PROGRAMS, reason=browser.MISSING)
-def test_chat_page_and_query_command_show_each_message_despite_leader_failure(
+def test_board_stays_live_through_leader_failure_and_site_restart_until_access_ends(
     deployment: Deployment, cleanup: ExitStack
 ) -> None:
-    deployment.nodes, port = [deployment.run("node.py", n, "chat") for n in (1, 2, 3)], deployment.web_ports[0]
-    deployment.run("-m", "uvicorn", "chat:app", "--port", port, "--no-access-log")
-    page = browser.start_browser(cleanup.callback)
+    deployment.nodes, port = [deployment.run("node.py", n, "board") for n in (1, 2, 3)], deployment.web_ports[0]
+    start_site = partial(deployment.run, "-m", "uvicorn", "board_site:app", "--port", port, "--no-access-log")
+    site, page = start_site(), browser.start_browser(cleanup.callback)
     deployment.wait_until_ready()
-    command = "-m", "zlayer_consensus.cli", "query", "--watch", "latest", '{"room": "lobby"}'
+    command = "-m", "zlayer_consensus.cli", "query", "--watch", "page", '{"room": "plans"}'
     printed = deployment.run(*command, stdout=subprocess.PIPE).stdout
     assert printed is not None and printed.readline() == "[]\n"
     wait_for(lambda: request(port)[0] == 200)
-    for _ in range(2):
-        page.switch_to.new_window("tab")
-        page.get(f"http://127.0.0.1:{port}/")
-    reader, writer = page.window_handles[-2:]
+    anna, bert = (_Tab(page, f"http://{host}:{port}/?room=plans") for host in ("127.0.0.1", "localhost"))  # two cookies
+    for tab, user in ((anna, "anna"), (bert, "bert")):
+        tab.shows("Please log in.").submit(user=user, password=user).shows("no access")
+    bert.submit(user="anna", password="guess").shows("The password is wrong.")
+    anna.submit(room="plans").shows("Invite").submit(text="secret").shows("anna: secret")
+    bert.submit(room="plans").shows("no access", but_not="secret")
+    anna.submit(guest="bert")
+    wait_for(lambda: not page.find_element("name", "guest").get_property("value"))
+    bert.submit(room="plans").shows("anna: secret")
 
-    def say(*messages: str) -> None:
-        page.switch_to.window(writer)
-        page.find_element("id", "text").send_keys(messages[-1] + "\n")
-        page.switch_to.window(reader)
-        wait_for(lambda: page.find_element("id", "messages").text == "\n".join(messages))
-        assert json.loads(printed.readline()) == list(messages)
-
-    say("before")
     deployment.kill_leader()
-    say("before", "<b>after</b>")
+    anna.submit(text="<b>after</b>")
+    bert.shows("anna: <b>after</b>\nanna: secret")
+    assert [json.loads(printed.readline())[0][1]["text"] for _ in range(2)] == ["secret", "<b>after</b>"]
+    site.terminate()
+    site.wait(TIMEOUT)
+    bert.shows("Reconnecting")
+    start_site()
+    anna.shows("secret", but_not="Reconnecting")
+    for number in range(9):
+        anna.submit(text=f"card {number}")
+        wait_for(lambda: not page.find_element("name", "text").get_property("value"))
+    bert.shows("card 8", but_not="secret").click("#older").shows("secret", but_not="after")
 
     def live_queries(at: int) -> int:
-        return int(request(at, path="/v1/status")[1]["methods"].get("latest", {}).get("live_queries", 0))
+        return sum(each.get("live_queries", 0) for each in request(at, path="/v1/status")[1]["methods"].values())
 
+    anna.shows("card 8")
+    page.find_element("name", "guest").send_keys("bert")
+    anna.click("[value=false]")
+    bert.shows("no access", but_not="secret")
     ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
-    wait_for(lambda: sum(map(live_queries, ports)) == 3)
-    page.close()
-    wait_for(lambda: sum(map(live_queries, ports)) == 2)
-    page.switch_to.window(writer)
+    wait_for(lambda: sum(map(live_queries, ports)) == 3)  # two for anna, and that of the command line
+    anna.shows("card 8")
+    page.get("about:blank")
+    wait_for(lambda: sum(map(live_queries, ports)) == 1)
     page.get(f"http://127.0.0.1:{max(ports, key=live_queries)}/ui/")
-    wait_for(lambda: "latest" in page.find_element("id", "live-queries").text)
+    wait_for(lambda: "page" in page.find_element("id", "live-queries").text)
+
+
+class _Tab:
+    """A tab of a browser. Each method switches to it."""
+
+    def __init__(self, page: Any, url: str) -> None:
+        page.switch_to.new_window("tab")
+        page.get(url)
+        self._page, self._handle = page, page.current_window_handle
+
+    def submit(self, **inputs: str) -> _Tab:
+        self._page.switch_to.window(self._handle)
+        for name, text in inputs.items():
+            element = self._page.find_element("name", name)
+            element.clear()
+            element.send_keys(text)
+        self._page.switch_to.active_element.send_keys("\n")
+        return self
+
+    def click(self, selector: str) -> _Tab:
+        self._page.switch_to.window(self._handle)
+        self._page.find_element("css selector", selector).click()
+        return self
+
+    def shows(self, text: str, but_not: str = "undefined") -> _Tab:
+        self._page.switch_to.window(self._handle)
+        script = "return document.body?.innerText ?? ''"
+        wait_for(lambda: text in (shown := self._page.execute_script(script)) and but_not not in shown)
+        return self
 
 
 def test_processes_without_an_application_get_a_new_leader_when_theirs_is_killed(deployment: Deployment) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import subprocess
 import sys
 import threading
@@ -24,12 +25,12 @@ NODE = """
 import sys
 import zlayer_consensus as zc
 from zlayer_consensus import kv
+from board import Board
 from jobs import Jobs
 from seats import Seats
 members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-known = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats}
-application = __import__("chat").Chat if sys.argv[2] == "chat" else known[sys.argv[2]]  # FastAPI is slow to import
-zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", application)
+known = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats, "board": Board}
+zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", known[sys.argv[2]])
 """
 
 
@@ -63,6 +64,7 @@ class Deployment:
         self._peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
         programs = {name: path.read_text(encoding="utf-8") for name, path in PROGRAMS.items()}
+        shutil.copy(PROGRAMS["board.py"].with_suffix(".html"), directory)
         for name, text in {**programs, "node.py": NODE}.items():
             moved = text.replace("7000 + n", f"{ports[:3]}[n - 1]").replace("8000 + n", f"{ports[3:6]}[n - 1]")
             (directory / name).write_text(moved, encoding="utf-8")
