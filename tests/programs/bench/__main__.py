@@ -20,6 +20,7 @@ from ._clients import measure_callers, measure_clients
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
 from ._idle import measure_idle
+from ._indexes import measure_indexes
 from ._live_queries import measure_live_queries
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
@@ -108,6 +109,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             )
         case "queries":
             yield from measure_queries(home, options.rounds, seconds, options.against)
+        case "indexes":
+            yield from measure_indexes(home, [1000, 50_000] if quick else [1000, 10**6])
         case "live":
             yield from measure_live_queries(home, 500 if quick else 10_000, (1 if quick else 5) * seconds)
         case "overload":

@@ -118,6 +118,16 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         *(column for column in _LATENCIES if column.key != "p999_ms"),
         Column("refused", "failed"),
     ),
+    "indexes": (
+        Column("items", "items"),
+        Column("write (ms)", "write_ms"),
+        Column("its time at the leader (µs)", "leader_us"),
+        Column("page (ms)", "page_ms"),
+        Column("leader (MB)", "leader_mb"),
+        Column("follower (MB)", "follower_mb"),
+        Column("start until it follows (s)", "follows_s"),
+        Column("until it is ready (s)", "ready_s"),
+    ),
     "live": (
         Column("state", "state"),
         Column("live queries", "queries"),
