@@ -3,6 +3,7 @@
 - ``_class``, ``_methods``, ``_schedules``, ``_running``: what an application is written with.
 - ``_definition``, ``_dropped_calls``: what follows from a class, and its mistakes.
 - ``_machine``, ``_draft``, ``_records``, ``_tasks``: its state machine, wherever the data is.
+- ``_index``, ``_sorting``: the declaration of an index, its lookups, and its order.
 - ``_fields``: data in fields.
 - ``_releases``, ``_sources``: releases, and the modules that belong to one.
 - ``_check``, ``_listing``: for operators: trying a release on a backup, and listing stored calls.

@@ -2,5 +2,5 @@
 
 - ``_machine``, ``_snapshot``: applying commands, and saving the state.
 - ``_store``, ``_history``, ``_leases``: the keys, their latest changes, and the leases.
-- ``_ordered``, ``_records``: how keys are kept in memory.
+- ``_records``: how keys are kept in memory.
 """

@@ -4,6 +4,7 @@
 - ``_view``, ``_watch``, ``_read_sets``: the instance that a call gets, and what it has written and read.
 - ``_stand_in``, ``_tables``, ``_sequences``: the collections in that instance.
 - ``_store``, ``_changes``, ``_codec``: the encoded fields, their changes, and their conversion.
+- ``_indexes``: the entries of the indexes, which follow those changes.
 - ``_shapes``, ``_migration``: types that change.
 - ``_pages``: the fields for an operator.
 """
