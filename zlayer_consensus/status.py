@@ -191,6 +191,10 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param resembles_leading: whether it differs from the leading release only in its source or label. A learner with
         such a release reports the ``number`` of the leading one, unless its own is lower or has failed.
     :param unknown_methods: if it has led before, its methods that the leading release does not have.
+    :param migrated: its non-additive migrations that have run since the last release that has passed. If there are any,
+        going back to that one is not safe.
+    :param unusable_fields: its fields that a migration which it lacks has changed or removed. For a database, the
+        tables and columns that calls at this member have missed.
     :param seeks_leader: whether the member has not reached a leader since its start, or since it failed to take over.
     """
 
@@ -220,6 +224,8 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     seeks_leader: bool = False
     non_additive: tuple[str, ...] = ()
     unknown_methods: tuple[str, ...] = ()
+    migrated: tuple[str, ...] = ()
+    unusable_fields: tuple[str, ...] = ()
 
     @property
     def may_read(self) -> bool:

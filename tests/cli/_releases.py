@@ -166,6 +166,10 @@ class Prioritized(Jobs, name="Jobs"):
     migrations = MappingProxyType({"priority": "ALTER TABLE jobs ADD COLUMN priority INT DEFAULT 0"})
 
 
+class RenamedJobs(Jobs, name="Jobs"):
+    migrations = MappingProxyType({"text": "ALTER TABLE jobs RENAME body TO text"})
+
+
 class UniqueJobs(Jobs, name="Jobs"):
     migrations = MappingProxyType({"unique": "CREATE UNIQUE INDEX bodies ON jobs (body)"})
 

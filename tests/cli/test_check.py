@@ -73,6 +73,13 @@ def test_new_index_passes_unless_it_names_an_unknown_attribute(seats: Path) -> N
     assert wrong.exit_code and "the items have no attribute 'buyer'" in wrong.output
 
 
+def test_migration_whose_data_the_former_release_could_not_use_is_a_warning(seats: Path, jobs: Path) -> None:
+    assert "customer was removed" in check(releases.Renamed, seats)[1]["rollback"][0]
+    found = run("check", name_of(releases.RenamedJobs), jobs)
+    assert (found.exit_code, "migrated data: jobs.body was removed" in found.stdout) == (1, True)
+    assert [check(each, seats)[1]["rollback"] for each in (releases.Padded, releases.WithoutFields)] == [[], []]
+
+
 def test_field_that_is_dropped_without_a_migration_is_listed(seats: Path) -> None:
     assert "unused    holds stays in the data" in run("check", name_of(releases.WithoutFields), seats).stdout
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.threads import deferToThread
 
 from tests.kits.applications import banks
@@ -161,4 +161,27 @@ class DeployTests(ProcessesTestCase):
         for node_id in (3, 2):
             await self.install(node_id, banks.First)
             await self.cluster.wait_ready([node_id], timeout=WAIT_TIMEOUT)
+        await self.assert_works(0)
+
+    async def test_after_a_migration_old_members_give_current_results_and_the_advice_is_to_go_forward(self) -> None:
+        from twisted.internet import reactor
+
+        await self.start()
+        await self.install(1, banks.Moved, _LONG)
+        await self.cluster.wait_ready([1], timeout=WAIT_TIMEOUT)
+        old: Any = ApplicationClient(reactor, banks.First, self.addresses[2:], discover=False, timeout=60)
+        self.addCleanup(old.close)
+        await old.propose(banks.First.deposit(-1))
+        results = await gatherResults([old.query(banks.First.all()) for _ in range(200)])
+        self.assertTrue(all(-1 in each for each in results))
+        self.assertNotIn(-1, await old.query(banks.First.all(), stale=True))
+
+        for _ in range(5):
+            await self.assertFailure(self.client.propose(banks.BugInNewMethod.audit()), ConsensusError)
+        await self.wait_until(lambda: self.has_problem("release_failed", 1))
+        for node_id in (2, 3):
+            await self.install(node_id, banks.Moved)
+            await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
+        self.assertRegex(await self.gate(ExitCode.APPLICATION_FAILED), r"(?s)go\s+forward.*copy")
+        self.assertEqual((await self.cluster.status(3))["release"]["migrated"], ["copy"])
         await self.assert_works(0)

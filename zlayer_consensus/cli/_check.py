@@ -32,7 +32,7 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
 
     For a class, it lists the calls that were removed or changed, runs the pending migrations, names those that are not
     additive, and decodes every item, timer and task. The exit code is 9 if the class cannot use the data, 1 if it
-    cannot decode some timers or tasks or its validators refuse some items, and else 0.
+    cannot decode some timers or tasks or its validators refuse some items or a rollback would fail, and else 0.
     """
     application = import_application(name, "APPLICATION")
     with open_regular(path) as file:
@@ -45,11 +45,11 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
         follows = "is not additive, so the former release will not take over by itself"
         lines += [("note", f"{name} {follows}") for name in found.non_additive]
     lines += [("unused", f"{each} stays in the data until a migration deletes it") for each in found.unused_fields]
-    lines += [("warning", each) for each in found.timers + found.invalid]
+    lines += [("warning", each) for each in found.warnings]
     for heading, text in lines:
         out.text(f"{out.heading(heading.ljust(9))} {printable(text)}")
     verdict = "" if found.error else out.good(f"{application.name} can use the data in {printable(path)}")
     out.put("release_check", {name: each for name, each in found._asdict().items() if name != "tasks"}, verdict)
     out.flush()
     raise_if_failed(application, found, path)
-    ctx.exit(ExitCode.HARMLESS if found.timers or found.invalid else ExitCode.OK)
+    ctx.exit(ExitCode.HARMLESS if found.warnings else ExitCode.OK)

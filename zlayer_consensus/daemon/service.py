@@ -132,7 +132,7 @@ class Options(usage.Options):
             print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")
             raise SystemExit(int(ExitCode.APPLICATION_FAILED))
         certificates = [tls.warning for tls in config.certificates.values()]
-        for line in filter(None, (config.exposure, *config.warnings, *certificates, *found.timers, *found.invalid)):
+        for line in filter(None, (config.exposure, *config.warnings, *certificates, *found.warnings)):
             print_error(f"warning: {line}")
         for line in found.calls:
             print(f"changed: {line}")

@@ -76,6 +76,7 @@ class ReleaseCheck(NamedTuple):
     :param change_bytes: the size of their changes in the log.
     :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
     :param invalid: a sentence for each field that has items which the release's validators refuse.
+    :param rollback: a sentence if the former release may be unable to use the migrated data.
     :param tasks: those in the data.
     :param unused_fields: those that would stay in the data, although the release lacks them.
     """
@@ -88,8 +89,14 @@ class ReleaseCheck(NamedTuple):
     change_bytes: int = 0
     timers: tuple[str, ...] = ()
     invalid: tuple[str, ...] = ()
+    rollback: tuple[str, ...] = ()
     tasks: PendingTasks = PendingTasks()
     unused_fields: tuple[str, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """All sentences that should be read before a deploy."""
+        return self.timers + self.invalid + self.rollback
 
 
 class StateCopy:
@@ -165,13 +172,15 @@ class StateCopy:
             return found
         while machine.count_unindexed():  # as at a member, so that the migration takes as long as there
             machine.build_indexes()
-        started = time.perf_counter()
+        losses, started = machine.track_losses(), time.perf_counter()
         with closing(machine.draft()) as draft:
             migrated = draft.migrate(self._context, cluster_id)
         if migrated.error is not None:
             return found._replace(error=f"its migration fails with {describe(migrated.error, _MAX_ERROR_TEXT)}")
         _wait(machine.apply([migrated.changes], self._context))
         found = found._replace(seconds=time.perf_counter() - started, change_bytes=len(migrated.changes))
+        if lost := "; ".join(losses()):
+            found = found._replace(rollback=(f"the former release may be unable to use the migrated data: {lost}",))
         try:
             found = found._replace(invalid=tuple(machine.verify() or ()))  # a database has no validators
         except Exception as error:  # the constructor of an item may raise anything

@@ -116,6 +116,14 @@ class ClassMachine(ABC):
         """Return the stored fields that the release that leads does not declare."""
         return ()
 
+    @abstractmethod
+    def _unusable_fields(self) -> tuple[str, ...]:
+        """Return what this release needs of the data, and a migration that it lacks has changed or removed."""
+
+    @abstractmethod
+    def track_losses(self) -> Callable[[], list[str]]:
+        """Return a function that says what migrations have since taken from the release that leads now. Both block."""
+
     def _obstacle(self) -> str:
         """Return why no method can run at the moment, or an empty string. It must be quick."""
         return ""
@@ -182,7 +190,9 @@ class ClassMachine(ABC):
     def _compare(self, known: Mapping[bytes, bytes], cluster_id: bytes) -> ReleaseStatus:
         status = self._code.status(self.records, cluster_id)
         unfit = status.unfit or self._misfit(self.definition.pending_migrations(known))
-        return replace(status, unfit=unfit, unused_fields=self._unused_fields())
+        return replace(
+            status, unfit=unfit, unused_fields=self._unused_fields(), unusable_fields=self._unusable_fields()
+        )
 
     def verdicts(self) -> Verdicts:
         """See :meth:`IEvaluatingMachine.verdicts`."""

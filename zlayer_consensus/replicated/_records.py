@@ -51,6 +51,8 @@ MIGRATIONS: Final = b"N"
 FORMER_CALLS: Final = b"B"
 """The value has, for each method that the release that leads has removed or declares differently, whether it was a
 command, and the former shape of its call. Version 0.4.0 keeps only the names, under ``X``."""
+MIGRATED: Final = b"U"
+"""The value lists the non-additive migrations of the release that leads which the last one to have passed lacks."""
 OVERWRITTEN: Final = b"W"
 """Followed by the name of a non-additive migration that has run. It is empty until a release without that writes."""
 TRIALS: Final = b"V"

@@ -19,12 +19,14 @@ from ._records import (
     FORMER_CALLS,
     KEYS,
     LEADING,
+    MIGRATED,
     MIGRATION,
     MIGRATIONS,
     OVERWRITTEN,
     RELEASE,
     TRIALS,
     VERDICTS,
+    Leading,
     Records,
     join_changes,
 )
@@ -72,6 +74,7 @@ class Release:
             adds=self._additions(known) if is_stale and not number else (),
             non_additive=tuple(name for name in pending if name in definition.non_additive),
             unknown_methods=self._unknown_methods(known) if number else (),
+            migrated=self._migrated(known),
             resembles_leading=self._resembles(known, leading.number),
         )
 
@@ -90,6 +93,15 @@ class Release:
         """Return the migrations of the leading release that this one lacks, and whether each is additive."""
         leading = _map_in(known, MIGRATIONS)
         return {name: each for name, each in leading.items() if name not in self._definition.migrations}
+
+    def _migrated(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
+        """Return this release's part of :data:`MIGRATED`, unless the leading release has passed."""
+        if MIGRATED not in known:
+            return ()
+        number = Leading(*cbor.loads(known[LEADING])).number.to_bytes(4)
+        has_passed = all(known.get(RELEASE + each.encode()) != number for each in verdicts_in(known).trials)
+        names = () if has_passed else cbor.loads(known[MIGRATED])
+        return tuple(name for name in names if name in self._definition.migrations)
 
     def _unknown_methods(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
         return tuple(sorted(self._definition.types.call_shapes.keys() - _map_in(known, CALLS).keys()))
@@ -125,10 +137,12 @@ class Release:
         highest = max(numbers.values(), default=0)
         number = numbers.get(self._key, highest + 1)
         forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT]
+        proven = _map_in(known, MIGRATIONS).keys() - self._migrated(known)
         return number, {
             **dict.fromkeys(forgotten),
             self._key: number.to_bytes(4),
             MIGRATIONS: cbor.dumps({name: name not in definition.non_additive for name in definition.migrations}),
+            MIGRATED: cbor.dumps([name for name in definition.non_additive if name not in proven]),
             FORMER_CALLS: cbor.dumps(self._changed_calls(known)),
             **{OVERWRITTEN + name.encode(): b"" for name in definition.non_additive},
         }
@@ -138,6 +152,10 @@ class Release:
         own = {name: [name in types.key_shapes, shape] for name, (shape, _) in types.call_shapes.items()}
         former = {name: [name in commands, shape] for name, (shape, _) in _map_in(known, CALLS).items()}
         return {name: each for name, each in former.items() if each != own.get(name)}
+
+    def is_rollback(self, known: Mapping[bytes, bytes]) -> bool:
+        """Return whether any non-additive migration has run that this release lacks."""
+        return any(key.startswith(OVERWRITTEN) and key[1:].decode() not in self._definition.migrations for key in known)
 
     def on_write(self, known: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Return the records that change with the next change of the data by this release."""

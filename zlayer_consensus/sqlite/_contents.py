@@ -87,6 +87,14 @@ def tables_of(database: Connection) -> list[str]:
     return [name for (name,) in database.run("SELECT name || '' FROM sqlite_master WHERE type = 'table' ORDER BY 1")]
 
 
+def columns_of(database: Connection) -> list[str]:
+    """Return the names of all views, and those of the columns of all tables as ``table.column``."""
+    names = [name for (name,) in database.run("SELECT name || '' FROM sqlite_master WHERE type = 'view' ORDER BY 1")]
+    for table in tables_of(database):
+        names += [f"{table}.{name}" for _, name, *_ in database.run(f"PRAGMA table_xinfo({quoted(table)})")]
+    return names
+
+
 def digest(reader: Connection) -> bytes:
     """Hash the schema, and all rows with their rowids. Short hashes of these parts follow."""
     parts = [sha256(encode(schema_of(reader))), *(sha256() for _ in range(_TABLE_GROUPS))]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 import sqlite3
 import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from copy import deepcopy
 from functools import partial
 from itertools import count
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
@@ -36,6 +37,9 @@ from ._writer import Writer
 
 T = TypeVar("T")
 
+_MISSING: Final = re.compile(r"(?:no such (?:table|column):|has no column named) \"?([\w.]{1,80})")
+_MAX_MISSING: Final = 10
+
 
 @implementer(IEvaluatingMachine, IWorkingDirectory)
 class DatabaseMachine(ClassMachine):
@@ -58,6 +62,8 @@ class DatabaseMachine(ClassMachine):
         self._damage = ""
         """What was found to be wrong with the working copy, until a snapshot finds it sound."""
         self._closed = False
+        self._missing: tuple[str, ...] = ()
+        """The tables and columns for which calls have failed after a rollback."""
         self._tracker = Tracker()
 
     # Opening and closing
@@ -136,6 +142,25 @@ class DatabaseMachine(ClassMachine):
         """See :meth:`IEvaluatingMachine.release`."""
         release = super().release(cluster_id)
         return replace(release, damage=self._damage) if self._damage else release
+
+    def note_failure(self, error: BaseException) -> None:
+        """See :meth:`IEvaluatingMachine.note_failure`. No declaration says which columns a release needs."""
+        found = _MISSING.search(str(error)) if type(error) is sqlite3.OperationalError else None
+        if found and found[1] not in self._missing and self._code.is_rollback(self.records.releases):
+            self._missing, self._release = (*self._missing, found[1])[-_MAX_MISSING:], None
+
+    def _unusable_fields(self) -> tuple[str, ...]:
+        return self._missing
+
+    def track_losses(self) -> Callable[[], list[str]]:
+        """See :meth:`ClassMachine.track_losses`."""
+        before = _contents.columns_of(self._reader)
+
+        def losses() -> list[str]:
+            after = {name.lower() for name in _contents.columns_of(self._reader)}
+            return [f"{name} was removed" for name in before if name.lower() not in after]
+
+        return losses
 
     def _obstacle(self) -> str:
         for workspace in self._workspaces:

@@ -64,3 +64,16 @@ class Migrated(Good, name="bank"):
     @zc.query
     def all(self) -> set[int]:
         return self.copies
+
+
+@dataclass
+class Moved(Migrated, name="bank"):
+    """It writes only the new field, and has a bug in a new method."""
+
+    @zc.command
+    def deposit(self, receipt: int) -> None:
+        self.copies.add(receipt)
+
+    @zc.command
+    def audit(self) -> None:
+        raise KeyError("the text of the bug")

@@ -79,7 +79,7 @@ _MIGRATIONS: dict[str, tuple[Any, str]] = {
         "ALTER TABLE amounts ADD cents INT; UPDATE amounts SET cents = 100 * euros",
     ),
     "rename": (
-        lambda data: data["amounts"].update(cents=100 * data["amounts"].pop("euros")),
+        lambda data: data.update(amounts={"cents": 100.0 * data["amounts"]["euros"]}),
         "ALTER TABLE amounts RENAME euros TO cents; UPDATE amounts SET cents = 100 * cents",
     ),
 }
@@ -92,6 +92,8 @@ def release(base: type, *traits: Any) -> Any:
     members["migrations"] = {name: both[base is Database] for name, both in _MIGRATIONS.items() if name in traits}
     if "cents" in traits or "rename" in traits:
         members |= {"COLUMN": "cents", "FACTOR": 100}
+    if "rename" in traits and base is Fields:
+        members |= {"__annotations__": {"amounts": dict[str, float]}, "amounts": field(default_factory=dict)}
     title = "_".join(getattr(each, "__name__", each) for each in (base, *traits))
     bases = (*(each for each in traits if isinstance(each, type)), base)
     made: Any = type(title, bases, members, name="account")

@@ -89,6 +89,23 @@ class FieldsTests(DeployTestCase):
         self.install(3, "cents")
         self.assertEqual(self.ready(), [1, 3])
 
+    def test_advice_is_to_go_forward_until_a_release_with_the_migration_has_passed(self) -> None:
+        def remedy_after_bug(*traits: str) -> str:
+            problems = self.deploy_a_bug(2, *traits).metrics().problems
+            return next(each.remedy for each in problems if each.kind == "release_failed")
+
+        for attempt in ("first", "second"):
+            self.assertRegex(remedy_after_bug("cents", attempt), "^go forward.* migrations cents,")
+        self.deploy(2, "cents", probation=0)
+        self.assertIn("or with the former one", remedy_after_bug("cents", "third"))
+
+    def test_release_that_cannot_use_the_migrated_data_is_an_error_once_it_leads(self) -> None:
+        self.deploy(2, "rename")
+        self.failures([self.nodes[1].query(Account.balance()), self.nodes[1].propose(Account.deposit(1))])
+        self.assertEqual(self.nodes[1].metrics().problems, ())
+        self.cluster.error(self.deploy(2).propose(Account.deposit(1)), zc.CallFailed)
+        self.assertRegex(problems_of(self.cluster.leader(), "fields_unusable")[""], "cannot use (amounts|euros)$")
+
     def test_member_with_an_earlier_release_is_ready_and_names_the_methods_that_do_not_work(self) -> None:
         for node_id, traits in ((2, [Notes]), (2, []), (3, ["later"]), (2, [Notes])):
             self.deploy(node_id, *traits, probation=0)

@@ -227,6 +227,9 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def judge(verdicts: Verdicts) -> bytes:
         """Return the changes that replace :meth:`verdicts`."""
 
+    def note_failure(error: BaseException) -> None:
+        """Receive the exception of a method that has run at this member, while its release leads."""
+
     def was_accepted(method: str, call: bytes, is_query: bool) -> bool:
         """Return whether the former release would have accepted a call that the leading one cannot decode.
 

@@ -151,6 +151,7 @@ class Probation(Part):
         if error is None or isinstance(error, DomainError):
             self._calls[method] += 1
         elif self._is_at_fault(method, error):
+            self._machine.note_failure(error)
             self._calls[method] += 1
             self._failures[method] += 1
             calls, failures, former = self._calls[method], self._failures[method], self._shares.get(method, Sample())

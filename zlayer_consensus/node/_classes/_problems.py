@@ -72,6 +72,18 @@ RELEASE_FAILED: Final = ProblemKind(
     "restart it with a corrected release or with the former one; to accept this one, restart it with probation = 0",
     ended="no longer has a release that has failed",
 )
+GO_FORWARD: Final = (
+    "go forward: deploy a corrected release that keeps the migrations {names}, or accept this one with probation = 0; "
+    "the former release may be unable to use the migrated data"
+)
+"""The remedy for ``release_failed`` after a non-additive migration."""
+FIELDS_UNUSABLE: Final = ProblemKind(
+    "fields_unusable",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "A migration that it lacks has changed the data, so every call that needs them fails.",
+    "deploy a release that has all migrations that have run",
+)
 MIGRATION_AWAITED: Final = ProblemKind(
     "migration_awaited",
     ExitCode.APPLICATION_FAILED,

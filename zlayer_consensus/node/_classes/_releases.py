@@ -25,7 +25,16 @@ from .._execution._replies import describe
 from .._processor_parts import ProcessorParts
 from ._interfaces import IEvaluatingMachine
 from ._probation import Probation
-from ._problems import DATABASE_DAMAGED, METHODS_UNKNOWN, MIGRATION_AWAITED, RELEASE_FAILED, SLOW_MIGRATION, UNFIT
+from ._problems import (
+    DATABASE_DAMAGED,
+    FIELDS_UNUSABLE,
+    GO_FORWARD,
+    METHODS_UNKNOWN,
+    MIGRATION_AWAITED,
+    RELEASE_FAILED,
+    SLOW_MIGRATION,
+    UNFIT,
+)
 
 _POLL_SECONDS: Final = 0.25
 _REFRESH_SECONDS: Final = 5.0
@@ -230,7 +239,11 @@ class Releases(Part, OwnRelease):
         if own.unfit:
             yield Found(UNFIT, f"runs no methods: {own.unfit}")
         if own.failure:
-            yield Found(RELEASE_FAILED, f"has the release {own.id}, which has failed: {own.failure}", own.failed_method)
+            text = f"has the release {own.id}, which has failed: {own.failure}"
+            remedy = GO_FORWARD.format(names=", ".join(own.migrated)) if own.migrated else ""
+            yield Found(RELEASE_FAILED, text, own.failed_method, remedy)
+        if own.unusable_fields and self.is_leading:
+            yield Found(FIELDS_UNUSABLE, f"has the leading release, which cannot use {', '.join(own.unusable_fields)}")
         if own.damage:
             yield Found(DATABASE_DAMAGED, f"has found its database damaged: {own.damage}")
         if own.migration_seconds > _SLOW_MIGRATION_SECONDS:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from ..._encoding import cbor
 from ..._encoding.typed import field_names
 from ..._read_sets import ReadSet
 from ..._util.threads import Interrupted
@@ -24,7 +25,7 @@ from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
 from ._pages import Pages
 from ._read_sets import RecordingStore, written_by
-from ._shapes import Fit
+from ._shapes import Difference, Fit
 from ._stand_in import Cache
 from ._store import RECORDS, SHAPE, Change, Store, decode_changes, encode_change, is_one_change
 from ._view import Access
@@ -93,6 +94,28 @@ class FieldsMachine(ClassMachine):
 
     def _unused_fields(self) -> tuple[str, ...]:
         return tuple(sorted(self._store.shapes.keys() & self.records.former_fields()))
+
+    def _unusable_fields(self) -> tuple[str, ...]:
+        is_pending = self.definition.pending_migrations(self.records.releases)
+        return () if is_pending else tuple(self._fit(self._store).unusable)
+
+    def note_failure(self, error: BaseException) -> None:
+        """See :meth:`IEvaluatingMachine.note_failure`. The declared types already show which fields are unusable."""
+
+    def track_losses(self) -> Callable[[], list[str]]:
+        """See :meth:`ClassMachine.track_losses`."""
+        unused = {*self._unused_fields(), *self.records.dropped_paths()}
+        before = {name: cbor.loads(shape) for name, shape in self._store.shapes.items() if name not in unused}
+
+        def losses() -> list[str]:
+            after = self._store.shapes
+            found = [f"{name} was removed" for name in before if name not in after]
+            for name in filter(after.__contains__, before):
+                difference = Difference(name, before[name], cbor.loads(after[name]))
+                found += difference.other + [text for path, text in difference.lacking.items() if path not in unused]
+            return found
+
+        return losses
 
     def _size(self) -> int:
         return self._store.size

@@ -72,7 +72,7 @@ class JsonCalls:
             raise ResultUnavailable(index, describe(error)) from error
 
     async def query(
-        self, client: Principal, data: bytes, *, timeout: float, stale: bool, on_part: object = None
+        self, client: Principal, data: bytes, *, timeout: float, stale: bool = False, on_part: object = None
     ) -> bytes:
         """See :meth:`CallHandler.query`."""
         end = self._node.clock.seconds() + timeout

@@ -64,7 +64,7 @@ class Reading(NamedTuple):
     first: int
     last: int
     after: int
-    is_current: bool
+    is_current: bool = False
 
 
 def is_timeout(error: BaseException | None) -> bool:
