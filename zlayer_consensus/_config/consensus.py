@@ -168,7 +168,7 @@ class ConsensusConfig:
 
     @cached_property
     def inflight_forwards(self) -> int:
-        """Maximum number of forwarded batches in flight. With short round trips, fewer and larger ones are cheaper."""
+        """Number of batches that are forwarded without a pause. With short round trips, few large ones are cheaper."""
         return self.effective_inflight_appends if self.wan else 1
 
     @cached_property

@@ -36,7 +36,7 @@ class Calls:
     async def propose(self, data: bytes, timeout: float, parse: Callable[[CallResponse], _T]) -> _T:
         """Send a command in a session."""
         try:
-            return await self._sessions.write(partial(self._send_command, data, parse), timeout)
+            return await self._sessions.write(partial(self._send_command, data, parse, timeout), timeout)
         except RequestRefused as error:
             if error.reason == "body_too_large":  # so far above the limit that the node has not even read it
                 raise ProposalTooLarge(len(data), error.details.get("limit", 0)) from None
@@ -58,10 +58,10 @@ class Calls:
         return await self._send(data, (CallKind.WATCH, 0, 0), timeout, Retry.ALWAYS, parse, member=member)
 
     async def _send_command(
-        self, data: bytes, parse: Callable[[CallResponse], _T], session: int, sequence: int, timeout: float
+        self, data: bytes, parse: Callable[[CallResponse], _T], timeout: float, session: int, sequence: int, left: float
     ) -> _T:
         retry = Retry.IN_SESSION if session else Retry.UNLESS_DONE
-        return await self._send(data, (CallKind.COMMAND, session, sequence), timeout, retry, parse)
+        return await self._send(data, (CallKind.COMMAND, session, sequence), left, retry, parse, call_timeout=timeout)
 
     async def _send(
         self,
@@ -72,9 +72,18 @@ class Calls:
         parse: Callable[[CallResponse], _T],
         silence: float | None = None,
         member: str = "",
+        call_timeout: float = 0.0,
     ) -> _T:
         request = Request(
-            "POST", "/v1/calls", data, self._headers, waits=True, silence=silence, call=call, member=member
+            "POST",
+            "/v1/calls",
+            data,
+            self._headers,
+            waits=True,
+            silence=silence,
+            call=call,
+            member=member,
+            call_timeout=call_timeout,
         )
 
         def parse_reply(response: Response) -> _T:

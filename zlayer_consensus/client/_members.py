@@ -26,6 +26,7 @@ from ..errors import (
     NodeStopped,
     NotLeader,
     OutcomeUnknown,
+    Overloaded,
     PeerUnreachable,
     RequestRefused,
     ResultUnavailable,
@@ -87,6 +88,8 @@ class Members:
         """Seconds of silence that end a first attempt; more while the cluster is slow."""
         self._probes: dict[tuple[str, float], Event[Response | PeerUnreachable]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
+        self._overloaded: tuple[Overloaded, float] | None = None
+        """The latest such refusal of a command, and its time."""
         self._discover = cluster.settings.discover
         self._discovered_at = -math.inf
 
@@ -158,6 +161,8 @@ class Members:
             url, *others = [each for each in self._order(request.member) if each not in tried] or [""]
             if not url and attempts.foreign.issuperset(self._cluster.given):
                 raise attempts.error(WrongCluster(self.caller.cluster.id))
+            if (refusal := self._overload_for(request, attempts, end)) is not None:
+                raise refusal
             if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
                 await wait(self._driver, max(pause, attempts.wait), self._driver.closed)
                 pause = next(delays)
@@ -204,7 +209,19 @@ class Members:
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
                     self._silence = min(allowed, silence) if is_query else allowed
                 return results[0]
-            self._redirect(url, attempts.refused(url, response))
+            self._refused(url, request, attempts.refused(url, response))
+
+    def _overload_for(self, request: Request, attempts: _Attempts, end: float) -> Overloaded | None:
+        """Return the error for a command that has too little time left to get a reply from an overloaded cluster.
+
+        A further attempt would only make its outcome unknown. If it is unknown already, one may still find it out.
+        """
+        if self._overloaded is None or not request.call_timeout or attempts.is_in_doubt:
+            return None
+        error, refused_at = self._overloaded
+        is_late = end - self._driver.seconds() < min(SILENCE_TIMEOUT, request.call_timeout / 3)
+        # The refusal may be that of another command, for whose slot this one has waited.
+        return Overloaded(error.queue, error.limit) if is_late and refused_at >= end - request.call_timeout else None
 
     async def _attempt(
         self, url: str, request: Request, attempts: _Attempts, end: float, on_chunk: Callable[[bytes], object] | None
@@ -282,9 +299,11 @@ class Members:
         )
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
-    def _redirect(self, url: str, error: ConsensusError) -> None:
-        """Switch to the leader that a non-forwarding node has named, and avoid nodes of other clusters."""
-        if isinstance(error, WrongCluster):
+    def _refused(self, url: str, request: Request, error: ConsensusError) -> None:
+        """Note an overload, avoid nodes of other clusters, and switch to the leader that a node has named."""
+        if isinstance(error, Overloaded) and request.call_timeout:
+            self._overloaded = error, self._driver.seconds()
+        elif isinstance(error, WrongCluster):
             self.avoid(url)
         elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
             with suppress(ValueError):
@@ -357,6 +376,11 @@ class _Attempts:
         """Why an attempt may have changed something; empty if none has."""
         self.wait = 0.0
         """Seconds to wait, from the Retry-After header of an overloaded member."""
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether an attempt may have changed something."""
+        return bool(self._unknown_reason)
 
     def unreachable(self, url: str, error: PeerUnreachable) -> None:
         """Record that a member did not respond."""

@@ -51,6 +51,8 @@ from zlayer_consensus.raft import AppendRequest, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
 
 propose_once = partial(propose_all, retry=False)
+PADDING = "p" * 300
+"""Makes a full batch so large that it holds the next one back."""
 
 
 @implementer(IRaftService)
@@ -239,7 +241,7 @@ class ForwardingTests(NodeTestCase):
         node = self.follower
         proposals = parts(node).proposals
         proposals._config = attrs.evolve(proposals._config, max_pending_proposals=300)
-        waiting = [node.propose(["set", "x", n], timeout=1.0, retry=False) for n in range(310)]
+        waiting = [node.propose(["set", "x", PADDING], timeout=1.0, retry=False) for _ in range(310)]
         for late in waiting[300:]:
             self.failureResultOf(late, Overloaded)
         found = Counter(type(each) for each in outcomes(self.cluster, waiting[:300]))
@@ -249,7 +251,7 @@ class ForwardingTests(NodeTestCase):
     def test_timed_out_proposal_has_unknown_outcome_only_if_it_was_sent(self) -> None:
         """Each proposal expires at its own deadline (J-44)."""
         held, node = self.hold(self.watch()), self.follower
-        sent = node.propose(["set", "x", 1], timeout=20.0, retry=False)
+        sent = node.propose(["set", "x", PADDING * MAX_FORWARDED], timeout=20.0, retry=False)
         short = node.propose(["set", "x", 1], timeout=0.5, retry=False)
         self.cluster.run(0.1)
         queued = node.propose(["set", "x", 2], timeout=0.3, retry=False)
@@ -414,13 +416,13 @@ class ForwardingTests(NodeTestCase):
         """A proposal that was sent may have reached the leader, but one that was still queued cannot have (J-45)."""
         node = self.follower
         self.cluster.network.cut(node.peer_address, self.leader.peer_address)
-        waiting = [node.propose(["add", "n", 1], timeout=8.0, retry=False) for _ in range(2000)]
+        waiting = [node.propose(["set", "x", PADDING], timeout=8.0, retry=False) for _ in range(2000)]
         self.cluster.clock.advance(0)
         stopping = node.shutdown()
         found = outcomes(self.cluster, waiting, 10.0)
         self.cluster.result(stopping)
         kinds = [type(each) for each in found]
-        sent = 4 * MAX_FORWARDED  # one batch per minimum election timeout
+        sent = 2 * MAX_FORWARDED  # one batch per rpc_timeout
         self.assertEqual(Counter(kinds[:sent]), {OutcomeUnknown: sent})
         self.assertEqual(Counter(kinds[sent:]), {NodeStopped: 2000 - sent})
 
@@ -565,7 +567,7 @@ class PipelineTests(NodeTestCase):
         self.assertEqual(outcomes(self.cluster, self.propose(100, retry=True)), [None, *range(99)])
         self.assertGreater(self.spy.peak, 4)
 
-    def test_batches_in_flight_are_limited_if_leader_does_not_respond(self) -> None:
+    def test_batches_are_held_back_if_leader_does_not_respond(self) -> None:
         self.spy.respond = lambda _: Deferred()
         waiting = self.propose(120)
         self.assertEqual(self.spy.peak, 32)

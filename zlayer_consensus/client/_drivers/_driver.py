@@ -39,6 +39,7 @@ class Request(NamedTuple):
     :param required_header: in lower case. No chunk of a response without this header is passed to the consumer.
     :param needs_cluster: whether only a node that belongs to a cluster may get it.
     :param member: the URL of the member to try first, in place of the leader.
+    :param call_timeout: for a command that must not be applied twice, the seconds that its caller has allowed in all.
     """
 
     method: str
@@ -53,6 +54,7 @@ class Request(NamedTuple):
     required_header: bytes = b""
     needs_cluster: bool = True
     member: str = ""
+    call_timeout: float = 0.0
 
     @property
     def is_wait(self) -> bool:

@@ -90,6 +90,8 @@ class Proposal(Deferred[Any]):
     """The term in which this node has appended it, or is evaluating it; 0 if it has not."""
     position = 0
     """Its place among the calls that share its entry."""
+    queued_at = 0.0
+    """Since when it waits to be sent to the present leader."""
     sent = False
     """Whether it was sent to the leader."""
     refusal: ConsensusError | None = None

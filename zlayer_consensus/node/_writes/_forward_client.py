@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import attrs
@@ -47,6 +48,7 @@ from ...network import (
 from ...raft import EntryKind, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
+from .._base._problems import TOO_MANY_COMMANDS
 from .._driver import Driver
 from .._execution._proposal import Proposal, TooEarly
 from .._execution._replies import NO_ROOM, describe, for_caller
@@ -59,6 +61,14 @@ _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
 _SPREAD = 0.1
 """The proposals of a batch were made within this part of the time that the first one has left."""
+_HOLD, _SHORTEST_HOLD_SECONDS = _SPREAD / 2, 0.025
+"""A batch without a reply holds the next one back for this part of that one's time, which thus takes all that wait."""
+_LONGEST_WAIT, _LONGEST_REPLY = 0.75, 0.9
+"""The part of its time that a command may wait here, and the part of the rest that the leader's reply may take."""
+_SLOW_SECONDS = 0.25
+"""A leader that takes longer to reply may be overloaded."""
+_MANY_REQUESTS = 64
+"""With so many in flight, no batch is divided. Over HTTP, each takes a connection."""
 _SMALL_RESULT_BYTES = 1024
 """The leader's reply always has room for such a result."""
 
@@ -76,13 +86,15 @@ class _Sent:
     leader_id: int
     term: int
     proposals: list[Proposal]
-    moved_at: float
+    started_at: float
+    moved_at: float = attrs.field(init=False)
     size: int = attrs.field(init=False)
     commands: set[bytes] = attrs.field(init=False)
     results: dict[int, bytes | None] = attrs.Factory(dict)
     """By index, the large results that its commands have had at this node."""
 
     def __attrs_post_init__(self) -> None:
+        self.moved_at = self.started_at
         self.size = sum(len(each.entry.payload) for each in self.proposals)
         self.commands = {each.entry.payload for each in self.proposals if each.entry.kind == EntryKind.COMMAND}
 
@@ -156,9 +168,9 @@ class _RequestNumbers:
 class ForwardClient(Part):
     """Forwards proposals and administrative operations to the leader, where ``ForwardServer`` executes them.
 
-    Proposals are sent in batches, of which ``inflight_forwards`` may be in flight for each leader and term. New
-    proposals gather for the next batch. Batches that may be lost hold it up for an election timeout, or large ones for
-    ``rpc_timeout``.
+    Proposals are sent in batches. While ``inflight_forwards`` of them are in flight, new ones gather for the next, but
+    only for a small part of their timeout: they have to wait at the leader, which knows what it can run in time. A
+    large batch may still be on its way, and holds the next one back for up to ``rpc_timeout``.
 
     Callers get their results once this node has applied the batch, so that its state includes their own writes. They
     wait for a heartbeat interval at most, and the wait never turns a result into an error.
@@ -180,6 +192,7 @@ class ForwardClient(Part):
         super().__init__(node)
         self._core = core
         self._driver = driver
+        self._state = state
         self._book = book
         self._peers = peers
         self._has_become_leader = has_become_leader
@@ -197,15 +210,16 @@ class ForwardClient(Part):
         self._wait_until = self._clock.seconds() + 2 * node.config.election_timeout_max
         """From then on, proposals do not wait for a leader. Infinite while there is one."""
         self._is_member = bool(core.membership.members)
-        self._overloaded: tuple[Overloaded, float] | None = None
-        """The present leader's latest refusal of that kind, and when it arrived."""
+        self._result_at, self._result_seconds = -math.inf, 0.0
+        """When the present leader has last replied with a result, and how long that has taken."""
 
     def add(self, batch: Sequence[Proposal]) -> None:
         """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
-        may_wait = self._refusal() is None or self._clock.seconds() < self._wait_until
+        refusal, now = self._refusal(), self._clock.seconds()
+        may_wait = refusal is None or now < self._wait_until
         refused: list[Proposal] = []
         for proposal in batch:
-            proposal.refusal = self._refusal()
+            proposal.refusal, proposal.queued_at = refusal, now
             (self._waiting if may_wait and proposal.forward else refused).append(proposal)
         for proposal in refused:
             proposal.fail(proposal.refusal or self._book.not_leader())
@@ -235,7 +249,10 @@ class ForwardClient(Part):
             self._wait_until = math.inf
         elif self._wait_until == math.inf or not was_member:
             self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
-        self._not_before, self._overloaded = -math.inf, None
+        self._not_before = self._result_at = -math.inf
+        self._result_seconds, now = 0.0, self._clock.seconds()
+        for proposal in self._waiting:  # the wait for a leader is no sign of overload
+            proposal.queued_at = now
         self._send_in(0)
 
     def _send_in(self, seconds: float) -> None:
@@ -249,35 +266,56 @@ class ForwardClient(Part):
         core, now = self._core, self._clock.seconds()
         while self._waiting and (self._waiting[0].called or (self._lifecycle.leaving and core.leader_id is None)):
             self._waiting.popleft().fail(NodeStopped())
-        self._refuse_for_leader(now)
         if not self._waiting or not self._lifecycle.running:
             return
+        pause = self._retry_interval
         if core.takes_proposals:
             self._has_become_leader()
-        elif self._refusal() is None and now >= self._not_before and not self._awaits_reply(now):
-            assert core.leader_id is not None
-            self._send(_Sent(core.leader_id, core.term, self._next_batch(), now))
-            if not self._awaits_reply(now):
-                self._send_in(0)
-                return
-        self._send_in(self._retry_interval)
+        elif self._refusal() is None and now >= self._not_before:
+            leader_id, term = core.leader_id, core.term
+            assert leader_id is not None
+            unanswered = [each for each in self._in_flight if (each.leader_id, each.term) == (leader_id, term)]
+            if unanswered and now < (until := self._held_until(unanswered)):
+                pause = min(pause, until - now)
+            else:
+                pause = 0
+                if not self._refuse_late(unanswered, now):  # else their callers may have changed anything
+                    self._send_batch(leader_id, now, len(unanswered))
+        self._send_in(pause)
 
-    def _refuse_for_leader(self, now: float) -> None:
-        """Refuse what is held up behind the batches of an overloaded leader. It would arrive too late to run."""
-        while self._overloaded is not None and self._waiting and self._awaits_reply(now):
-            (error, at), first = self._overloaded, self._waiting[0]
-            if now > at + first.timeout or now < first.submitted_at + _SPREAD * first.timeout:
-                return
-            self._waiting.popleft().fail(error)
+    def _held_until(self, unanswered: list[_Sent]) -> float:
+        """Return until when the next batch waits for a reply to those before it."""
+        config, newest, first = self._config, unanswered[-1], self._waiting[0]
+        if any(each.size > _LARGE_BYTES and each.started_at == newest.started_at for each in unanswered):
+            return newest.moved_at + config.bulk_timeout
+        if len(unanswered) < config.inflight_forwards:
+            return -math.inf
+        hold = max(_SHORTEST_HOLD_SECONDS, _HOLD * (first.deadline - newest.moved_at))
+        return newest.moved_at + min(hold, config.election_timeout_min)
 
-    def _awaits_reply(self, now: float) -> bool:
-        """Return whether the next batch has to wait for those that are on their way to the present leader."""
-        config, leader = self._config, (self._core.leader_id, self._core.term)
-        current = [each for each in self._in_flight if (each.leader_id, each.term) == leader]
-        is_large = sum(each.size for each in current) > _LARGE_BYTES
-        if len(current) < config.inflight_forwards and not is_large:
+    def _refuse_late(self, unanswered: list[_Sent], now: float) -> bool:
+        """Refuse the commands that have too little time left to get a reply; return whether there were any.
+
+        The leader would refuse them, too, but it replies to a batch as a whole, so their outcome would stay unknown.
+        """
+        # A single batch without a reply may be lost, and a single slow reply may be due to one slow command.
+        needed = min(self._result_seconds, now - unanswered[0].started_at) / _LONGEST_REPLY if unanswered else 0
+        late = {
+            each: None
+            for each in self._waiting
+            if each.deadline < now + needed
+            or self._result_at - each.queued_at > _LONGEST_WAIT * (each.deadline - each.queued_at)
+            if each.entry.kind == EntryKind.COMMAND and not each.called
+            if not self._state.sessions.has_applied(each.entry.session, each.entry.sequence)  # it only needs its reply
+        }
+        if not late:
             return False
-        return now - current[-1].moved_at < (config.bulk_timeout if is_large else config.election_timeout_min)
+        self._waiting = deque(each for each in self._waiting if each not in late)
+        self._problems.refused(TOO_MANY_COMMANDS, "refuses commands, because the leader would not reply in time")
+        limit = len(self._waiting) + sum(len(each.proposals) for each in unanswered)
+        for proposal in late:
+            proposal.fail(Overloaded("commands that can run in time", limit))
+        return True
 
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
@@ -296,8 +334,17 @@ class ForwardClient(Part):
             batch.append(self._waiting.popleft())
         return batch
 
+    def _send_batch(self, leader_id: int, now: float, unanswered: int) -> None:
+        """Send the next batch; to a slow leader in groups, so that no reply waits for calls with much more time."""
+        batch, is_slow = self._next_batch(), unanswered or self._result_seconds > _SLOW_SECONDS
+        groups = _by_deadline(batch, now) if is_slow and unanswered < _MANY_REQUESTS else [batch]
+        requests = [_Sent(leader_id, self._core.term, each, now) for each in groups]
+        self._in_flight |= dict.fromkeys(requests)
+        for sent in requests:
+            if sent in self._in_flight:  # an earlier one may have failed at once, and its caller have stopped the node
+                self._send(sent)
+
     def _send(self, sent: _Sent) -> None:
-        self._in_flight[sent] = None
         now = sent.moved_at
         forwarded = []
         longest = 0.001
@@ -358,8 +405,9 @@ class ForwardClient(Part):
         for each in outcomes:
             if isinstance(each, ResultUnavailable) and sent in self._in_flight:
                 self._missing[each.index] = sent.results.get(each.index)
-            elif isinstance(each, Overloaded):
-                self._overloaded = each, self._clock.seconds()
+        if reply.commit and sent.term == self._core.term:
+            self._result_at = self._clock.seconds()
+            self._result_seconds = self._result_at - sent.started_at
         self._end(sent, outcomes, reply.term, reply.commit)
 
     def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:
@@ -458,6 +506,17 @@ class ForwardClient(Part):
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:
             proposal.fail(NodeStopped(self._lifecycle.cause))
+
+
+def _by_deadline(batch: list[Proposal], now: float) -> list[list[Proposal]]:
+    """Group proposals whose deadlines are close. Ordered calls stay together, since groups may overtake each other."""
+    groups: list[list[Proposal]] = []
+    for proposal in sorted((each for each in batch if each.previous is None), key=attrgetter("deadline")):
+        if not groups or proposal.deadline - now > (1 + _SPREAD) * (groups[-1][0].deadline - now):
+            groups.append([])
+        groups[-1].append(proposal)
+    ordered = [each for each in batch if each.previous is not None]
+    return [*groups, ordered] if ordered else groups
 
 
 def _milliseconds(seconds: float) -> int:

@@ -1,0 +1,144 @@
+"""At an overloaded leader, the commands of followers and of clients succeed, or are definitely refused."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import chain, cycle, islice, repeat
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from twisted.internet.defer import Deferred, gatherResults
+
+import zlayer_consensus as zc
+from tests.kits.kv.store_clients import ConnectionsTestCase
+from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of
+from zlayer_consensus.client import ApplicationClient, _caller
+from zlayer_consensus.errors import OutcomeUnknown, Overloaded
+from zlayer_consensus.testing._sites import client_site
+
+
+@dataclass
+class Mill(zc.Replicated):
+    done: int = 0
+
+    @zc.command
+    def grind(self, seconds: float, padding: bytes = b"") -> int:
+        spend(seconds)
+        self.done += 1
+        return self.done
+
+
+class FloodTestCase(ClassTestCase):
+    def begin(self) -> None:
+        self.leader = self.start(Mill, 1, 2, 3)
+        self.follower = self.cluster.followers()[0]
+        self.cluster.step, self.cluster.network.default.delay = 0.01, (0.005, 0.02)
+
+    def flood(self, caller: Any, seconds: int, timeouts: Sequence[float], padding: int = 0, **options: Any) -> None:
+        """Propose ten commands a second, of which the leader can run five, and check their outcomes."""
+        calls: list[Deferred[str]] = []
+        for timeout in islice(cycle(timeouts), 10 * seconds):
+            call = caller.propose(Mill.grind(0.2, bytes(padding)), timeout=timeout, **options)
+            calls.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+            self.cluster.run(0.1)
+        outcomes = Counter(self.cluster.result(gatherResults(calls)))
+        self.assertEqual(outcomes.keys(), {"ok", "Overloaded"}, outcomes)
+        self.assertGreater(outcomes["ok"], 3.5 * seconds)
+        self.assertEqual(self.propose(Mill.grind(0)), outcomes["ok"] + 1)
+
+
+class FollowerTests(FloodTestCase):
+    def setUp(self) -> None:
+        self.begin()
+
+    def test_commands_go_on_at_the_capacity_of_the_leader(self) -> None:
+        self.flood(self.follower, 8, [2])
+
+    @pytest.mark.slow
+    def test_commands_that_wait_long_enough_to_be_repeated_go_on(self) -> None:
+        self.flood(self.follower, 40, [10])
+
+    def test_large_commands_that_queue_at_the_follower_are_refused_there_and_reported(self) -> None:
+        self.flood(self.follower, 8, [2], padding=70_000)
+        self.assertEqual(len(problems_of(self.follower, "too_many_commands")), 1)
+
+    def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
+        self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
+
+    def slow_down(self) -> None:
+        """Leave a batch in flight for two seconds, after one whose reply has taken as long."""
+        self.propose(Mill.grind(2), self.follower)
+        self.addCleanup(self.cluster.result, self.follower.propose(Mill.grind(2.5)))
+        self.cluster.run(2)
+
+    def test_command_is_not_sent_if_replies_take_longer_than_its_timeout(self) -> None:
+        self.slow_down()
+        hurried, patient = (self.follower.propose(Mill.grind(2), timeout=each) for each in (1, 10))
+        self.cluster.error(hurried, Overloaded, 0.1)
+        self.assertEqual(self.cluster.result(patient), 3)
+
+    def test_repetition_of_a_command_that_has_run_is_sent_although_replies_are_slow(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.result(self.leader.propose(Mill.grind(0), session=session, sequence=1))
+        self.slow_down()
+        repeated = self.follower.propose(Mill.grind(0), session=session, sequence=1, timeout=1)
+        self.assertEqual(self.cluster.result(repeated), 1)
+
+    def test_one_slow_command_gets_no_other_refused(self) -> None:
+        slow = self.follower.propose(Mill.grind(2.5))
+        self.cluster.run(2.2)
+        self.assertEqual(self.cluster.result(self.follower.propose(Mill.grind(0), timeout=1)), 2)
+        self.assertEqual(self.cluster.result(slow), 1)
+
+
+class ClientTests(FloodTestCase, ConnectionsTestCase):
+    def setUp(self) -> None:
+        self.begin()
+        super().setUp()
+
+    def make_site(self, node: zc.ConsensusNode) -> Any:
+        return client_site(node, zc.Application(Mill), zc.ConsensusConfig(), self.clock)
+
+    def client(self, *nodes: zc.ConsensusNode) -> ApplicationClient[Mill]:
+        addresses = [f"client{each.node_id}:8000" for each in nodes]
+        client = ApplicationClient(self.clock, Mill, addresses, discover=False, agent=self.make_agent())
+        self.addCleanup(lambda: self.cluster.result(client.close()))
+        return client
+
+    def overloaded_client(self, accepted: int, refused: int) -> ApplicationClient[Mill]:
+        """Return a client of which one command has run. The leader accepts some more attempts, and refuses the next."""
+        client = self.client(self.leader)
+        self.cluster.result(client.propose(Mill.grind(0)))
+        errors = chain([None] * accepted, [Overloaded("proposals", 1)] * refused, repeat(None))
+        self.patch(parts(self.leader).proposals, "check_limits", Mock(side_effect=errors))
+        return client
+
+    @pytest.mark.slow
+    def test_commands_go_on_at_the_capacity_of_the_leader(self) -> None:
+        self.flood(self.client(self.leader, *self.cluster.followers()), 10, [5])
+
+    def test_refused_command_is_repeated_while_there_is_time_for_a_reply(self) -> None:
+        self.assertEqual(self.cluster.result(self.overloaded_client(0, 5).propose(Mill.grind(1), timeout=10)), 2)
+
+    def test_no_attempt_starts_near_the_timeout_even_for_a_command_that_has_waited_for_its_slot(self) -> None:
+        self.patch(_caller, "_CALLS", 1)
+        client = self.overloaded_client(0, 2)
+        for call in [client.propose(Mill.grind(1), timeout=2.8) for _ in range(2)]:
+            self.cluster.error(call, Overloaded)
+        self.assertEqual(self.propose(Mill.grind(0)), 2)
+
+    def lose_first_reply(self, refused: int) -> Deferred[int]:
+        call = self.overloaded_client(1, refused).propose(Mill.grind(0.2), timeout=10)
+        self.cluster.run(0.1)
+        self.cut()
+        return call
+
+    def test_outcome_stays_unknown_if_all_repetitions_of_a_lost_attempt_are_refused(self) -> None:
+        self.cluster.error(self.lose_first_reply(100), OutcomeUnknown)
+
+    def test_command_with_an_unknown_outcome_is_repeated_until_its_timeout(self) -> None:
+        self.assertEqual(self.cluster.result(self.lose_first_reply(8)), 2)
