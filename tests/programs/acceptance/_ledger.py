@@ -1,21 +1,34 @@
 """A list of items as an application of each kind, and a client that appends to it and reads it all the time.
 
-Two versions of the package run a copy of this file, so it imports nothing from ``tests``.
+The nodes of a class also run a program that makes bursts of calls.
+Several versions of the package run a copy of this file, so it imports nothing from ``tests``.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
+import os
 import sys
 import time
+from collections import deque
 from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
 from typing import Any
+
+from twisted.internet.defer import gatherResults
+from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from zlayer_consensus import blocking, kv
 from zlayer_consensus.errors import ConsensusError
 from zlayer_consensus.sqlite import ReplicatedDatabase
+
+BURSTS = "bursts"
+"""While this file exists beside the module, each node that has a file ``bursts-ID`` makes bursts of calls. After each
+burst, it adds a digit to its file: the number of those that are still open."""
+_BURST, _OPEN_BURSTS = 300, 2
 
 
 @dataclass(frozen=True)
@@ -49,6 +62,12 @@ machine: zc.Application[Any, Any, Any] = zc.Application(
 @dataclass
 class Fields(zc.Replicated):
     appended: list[str] = field(default_factory=list)
+    counts: dict[int, int] = field(default_factory=dict)
+
+    @zc.command
+    def count(self, caller: int) -> int:
+        self.counts[caller] = self.counts.get(caller, 0) + 1
+        return self.counts[caller]
 
     @zc.command
     def append(self, item: str) -> None:
@@ -61,7 +80,12 @@ class Fields(zc.Replicated):
 
 
 class Database(ReplicatedDatabase):
-    migrations = {1: "CREATE TABLE items (item TEXT)"}
+    migrations = {1: "CREATE TABLE items (item TEXT)", 2: "CREATE TABLE counts (caller INTEGER PRIMARY KEY, n INT)"}
+
+    @zc.command
+    def count(self, caller: int) -> int:
+        sql = "INSERT INTO counts VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n"
+        return int(self.db.execute(sql, [caller]).fetchone()[0])
 
     @zc.command
     def append(self, item: str) -> None:
@@ -74,7 +98,29 @@ class Database(ReplicatedDatabase):
         return count, [item for (item,) in self.db.execute("SELECT item FROM items LIMIT ?", [limit])]
 
 
-KINDS = {"store": "kv", "machine": "ledger:machine", "fields": "ledger:Fields", "sqlite": "ledger:Database"}
+async def _make_bursts(kind: type[Fields | Database], node: Any) -> None:
+    """Check that each call takes effect once, and in its order. An exception stops the node.
+
+    The bursts overlap, so that an entry which drops replies is nearly always on its way to the leader.
+    """
+    switch, call = Path(__file__).with_name(BURSTS), kind.count(os.getpid())
+    own, bursts, done = switch.with_name(f"{BURSTS}-{node.node_id}"), deque[Any](), 0
+    while True:
+        while switch.exists() and own.exists() and len(bursts) < _OPEN_BURSTS:
+            bursts.append(gatherResults([node.propose(call, timeout=120) for _ in range(_BURST)], consumeErrors=True))
+        if not bursts:
+            await deferLater(node.clock, 0.05)
+            continue
+        results = await bursts.popleft()
+        assert results == list(range(done + 1, done + _BURST + 1)), f"after {done} calls, a burst has got {results}"
+        done += _BURST
+        with own.open("a") as file:
+            file.write(str(len(bursts)))
+
+
+fields = zc.Application(Fields, main=partial(_make_bursts, Fields))
+database = zc.Application(Database, main=partial(_make_bursts, Database))
+KINDS = {"store": "kv", "machine": "ledger:machine", "fields": "ledger:fields", "sqlite": "ledger:database"}
 
 
 class Ledger:
@@ -111,8 +157,9 @@ def main(kind: str, name: str, *addresses: str) -> None:
     for number in itertools.count():
         item, outcome = f"item-{name}-{number}{'!' * (number % 10 == 9)}", "acknowledged"
         is_hurried = number % 10 == 4  # so that some time out; all others have to get their outcome
+        usual = 60 if Path(__file__).with_name(BURSTS).exists() else None  # bursts can overload a busy machine
         try:
-            ledger.append(item, timeout=0.005 if is_hurried else None)
+            ledger.append(item, timeout=0.005 if is_hurried else usual)
         except zc.DomainError:
             outcome = "failed"
         except ConsensusError as error:

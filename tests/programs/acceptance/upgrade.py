@@ -1,6 +1,6 @@
 """Upgrades a cluster of each kind from the former minor version, and rolls it back, under load from both versions.
 
-``python -m tests.programs.acceptance.upgrade FORMER_CHECKOUT``
+``python -m tests.programs.acceptance.upgrade FORMER_CHECKOUT [--began-on OLDER_CHECKOUT]``
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -33,14 +35,20 @@ CURRENT = ROOT
 RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5}
 ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
 REFUSAL = "start the version that the other members run"
+TOO_OLD = "the cluster is too old"
 
 
 class MixedCluster(LocalCluster):
     """A cluster whose members can run different checkouts."""
 
+    older: Path | None = None
+    """The checkout before the former one, if the cluster begins on it."""
+
     def choose(self, checkout: Path, hold: bool = False) -> dict[str, str]:
         """Set the code and ``hold_feature_levels`` of the members that start next, and return their environment."""
         settings = {"ZCONSENSUS_RAFT__HOLD_FEATURE_LEVELS": "true"} if hold else {}
+        if checkout != self.older:  # 0.3.0 does not know this setting
+            settings["ZCONSENSUS_RAFT__PROBATION"] = "2"
         self._environment = {**os.environ, **settings, "PYTHONPATH": f"{checkout}{os.pathsep}{self.directory}"}
         return dict(self._environment)
 
@@ -48,25 +56,33 @@ class MixedCluster(LocalCluster):
 class Upgrade:
     """The procedure of ``docs/howto/running.rst``, for one of the kinds of ``_ledger``."""
 
-    def __init__(self, harness: Harness, kind: str, former: Path) -> None:
+    def __init__(self, harness: Harness, kind: str, former: Path, older: Path | None) -> None:
         assert isinstance(harness.cluster, MixedCluster)
         self.harness, self.cluster, self.kind, self.former = harness, harness.cluster, kind, former
+        self.cluster.older = older
+        self.is_class = kind in ("fields", "sqlite")
+        self.module = Path(self.cluster.directory, "ledger.py")
         self.clients: dict[Path, subprocess.Popen[bytes]] = {}
         """By the file with their output."""
 
     async def run(self) -> None:
-        shutil.copy(_ledger.__file__, Path(self.cluster.directory, "ledger.py"))
-        self.cluster.choose(self.former)
+        shutil.copy(_ledger.__file__, self.module)
+        self.cluster.choose(self.cluster.older or self.former)
         await self.harness.start()
-        for name, checkout in (("former", self.former), ("current", CURRENT)):
-            path = Path(self.cluster.directory, f"{name}-client.txt")
-            self.clients[path] = self.spawn(checkout, path, "ledger", self.kind, name, *self.addresses)
+        self.start_client("former", self.former)
+        if self.cluster.older:
+            await self.upgrade_to_former(self.cluster.older)
+        self.start_client("current", CURRENT)
         await self.roll_forth_and_back()
         for client in self.clients.values():
             client.kill()
             client.wait()
         await self.check_contents()
         self.check_logs()
+
+    def start_client(self, name: str, checkout: Path) -> None:
+        path = Path(self.cluster.directory, f"{name}-client.txt")
+        self.clients[path] = self.spawn(checkout, path, "ledger", self.kind, name, *self.addresses)
 
     def spawn(self, checkout: Path, path: Path, *command: str) -> subprocess.Popen[bytes]:
         """Run a module with the code of a checkout, and its output in a file."""
@@ -82,15 +98,59 @@ class Upgrade:
     def addresses(self) -> list[str]:
         return [node.client_address for node in self.cluster.nodes.values()]
 
+    async def upgrade_to_former(self, older: Path) -> None:
+        """Check that the former version cannot be skipped, and that an attempt does no harm."""
+        await self.wait_for_clients()
+        await self.check_refusal(CURRENT, TOO_OLD)
+        await self.replace(older, 3)
+        await self.replace(self.former, 1, 2, 3)
+        await self.check_state("upgraded to the former version")
+
+    async def upgrade_first_member(self) -> None:
+        """Let the first new member of a class take over, while programs at both old members make bursts of calls."""
+        await self.harness.stop([1])
+        with self.module.open("a") as module:
+            module.write("# This makes a new release, even if both versions compute its id in the same way.\n")
+        async with self.bursts(2, 3):
+            await self.replace(CURRENT, 1)
+            release = (await self.harness.monitor.status(1))["release"]
+            if await self.harness.leader() != 1 or not release["number"] == release["leading"] > 1:
+                raise Violation(f"the first new member has not taken over: {release}")
+        self.harness.report(f"{self.kind}: the first new member has taken over under bursts")
+
+    @asynccontextmanager
+    async def bursts(self, *nodes: int) -> AsyncIterator[None]:
+        """Let some nodes of a class make bursts of calls. Each has to complete some before and after.
+
+        No member of 0.4.0 may take over meanwhile, because that can stop the others of its version.
+        """
+        switch = self.module.with_name(_ledger.BURSTS)
+        files = [switch.with_name(f"{switch.name}-{each}") for each in nodes if self.is_class]
+
+        async def wait_for_bursts() -> None:
+            goals = {each: each.stat().st_size + 4 for each in files}
+            await self.harness.until(lambda: all(each.stat().st_size >= goals[each] for each in files), "bursts")
+
+        for each in (*files, switch):
+            each.touch()
+        await wait_for_bursts()
+        yield
+        await wait_for_bursts()
+        switch.unlink()
+        await self.harness.until(lambda: all(each.read_text().endswith("0") for each in files), "the last bursts")
+        for each in files:
+            each.unlink()
+
     async def roll_forth_and_back(self) -> None:
-        await self.replace(CURRENT, 1, 2)
+        await (self.upgrade_first_member() if self.is_class else self.replace(CURRENT, 1))
+        await self.replace(CURRENT, 2)
         await self.check_state("mixed, with a current leader", leader=1)
-        if self.kind in ("fields", "sqlite"):
+        if self.is_class:
             # The upgrade has made a new release of the class, and only a still newer one can take the lead from it.
-            module = Path(self.cluster.directory, "ledger.py")
-            module.write_text(module.read_text("utf-8").replace("@zc.query", ANOTHER_QUERY), "utf-8")
+            self.module.write_text(self.module.read_text("utf-8").replace("@zc.query", ANOTHER_QUERY), "utf-8")
             await self.replace(self.former, 3)
-        await self.check_state("mixed, with a former leader", leader=3)
+        async with self.bursts(1, 2):
+            await self.check_state("mixed, with a former leader", leader=3)
         await self.replace(self.former, 2, 1)
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, hold=True)
@@ -100,16 +160,19 @@ class Upgrade:
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, 2, 3)
         await self.check_state("upgraded", has_risen=True)
-
-        await self.harness.stop([3])
-        self.cluster.choose(self.former)
-        self.harness.restart([3])
-        code, line = await self.harness.wait_for_exit(3), self.cluster.nodes[3].last_log_line()
-        if code != ExitCode.OUTDATED or REFUSAL not in line:
-            raise Violation(f"the former version has ended with code {code} after the levels had risen: {line}")
-        self.harness.report(f"{self.kind}: the former version refuses: {line}")
+        await self.check_refusal(self.former, REFUSAL)
         await self.replace(CURRENT, 3)
         await self.check_state("upgraded again", leader=3, has_risen=True)
+
+    async def check_refusal(self, checkout: Path, reason: str) -> None:
+        """Check that node 3 does not start with a checkout."""
+        await self.harness.stop([3])
+        self.cluster.choose(checkout)
+        self.harness.restart([3])
+        code, line = await self.harness.wait_for_exit(3), self.cluster.nodes[3].last_log_line()
+        if code != ExitCode.OUTDATED or reason not in line:
+            raise Violation(f"{checkout} should refuse the cluster, but has ended with code {code}: {line}")
+        self.harness.report(f"{self.kind}: {checkout} refuses: {line}")
 
     async def replace(self, checkout: Path, *nodes: int, hold: bool = False) -> None:
         """Restart members with a checkout, one at a time."""
@@ -119,7 +182,7 @@ class Upgrade:
             self.harness.restart([node_id])
             await self.zconsensus(checkout, "status", "--wait")
             level = (await self.harness.monitor.status(node_id))["toolkit_level"]
-            if (level == TOOLKIT_LEVEL) != (checkout == CURRENT):
+            if level != TOOLKIT_LEVEL - [CURRENT, self.former, self.cluster.older].index(checkout):
                 raise ClusterFailed(f"node {node_id} should run {checkout}, but has the toolkit level {level}")
 
     async def zconsensus(self, checkout: Path, *arguments: str) -> None:
@@ -143,7 +206,7 @@ class Upgrade:
                 if status["digest"]["alarms"]:
                     raise Violation(f"{name}: members differ: {status['digest']}")
                 await self.harness.sleep(0.1)
-            if (status["cluster_toolkit_level"] == TOOLKIT_LEVEL) != has_risen:
+            if status["cluster_toolkit_level"] != (TOOLKIT_LEVEL if has_risen else TOOLKIT_LEVEL - 1):
                 raise Violation(f"{name}: node {node_id} works at the level {status['cluster_toolkit_level']}")
         self.harness.report(f"{self.kind}, {name}: the members agree after entry {index}")
 
@@ -177,7 +240,8 @@ class Upgrade:
         self.harness.check_logs(besides=[3])
         for node in self.cluster.nodes.values():
             for line in Path(node.log_path).read_text("utf-8").splitlines():
-                if re.search("#(error|critical)]", line) and not (node.node_id == 3 and REFUSAL in line):
+                is_expected = node.node_id == 3 and (REFUSAL in line or TOO_OLD in line)
+                if re.search("#(error|critical)]", line) and not is_expected:
                     raise Violation(f"{node.log_path}: {line}")
 
 
@@ -199,17 +263,19 @@ def main() -> int:
     """Run the scenario for one kind, or for two at a time, each in a process of its own."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("former", type=Path, help="a checkout of the former minor version")
+    parser.add_argument("--began-on", type=Path, help="a checkout of the version before that, to create the cluster")
     parser.add_argument("--kind", choices=_ledger.KINDS, help="by default all")
     options = parser.parse_args()
     if options.kind is None:  # a reactor runs only once
-        command = [sys.executable, "-m", __spec__.name, str(options.former), "--kind"]
+        command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--kind"]
         with ThreadPoolExecutor(2) as pool:
             return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in _ledger.KINDS)))))
+    older = options.began_on and options.began_on.resolve()
     return run_scenario(
         f"upgrade-{options.kind}",
-        lambda harness: Upgrade(harness, options.kind, options.former.resolve()).run(),
+        lambda harness: Upgrade(harness, options.kind, options.former.resolve(), older).run(),
         raft=RAFT,
-        deadline=300,
+        deadline=600,
         application=_ledger.KINDS[options.kind],
         make_cluster=MixedCluster,
     )
