@@ -59,7 +59,7 @@ class FollowerTests(FloodTestCase):
         self.flood(self.follower, 8, [2])
 
     @pytest.mark.slow
-    def test_commands_that_wait_long_enough_to_be_repeated_go_on(self) -> None:
+    def test_commands_with_the_default_timeout_go_on_during_a_long_flood(self) -> None:
         self.flood(self.follower, 40, [10])
 
     def test_large_commands_that_queue_at_the_follower_are_refused_there_and_reported(self) -> None:
@@ -68,6 +68,26 @@ class FollowerTests(FloodTestCase):
 
     def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
         self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
+
+    def test_commands_that_wait_at_the_leader_are_not_repeated_while_earlier_ones_get_results(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        calls, before = [], self.leader.metrics().last.index
+        for _ in range(10):
+            calls.append(self.follower.propose(Mill.grind(1.2)))
+            self.cluster.run(0.6)
+        self.cluster.result(gatherResults(calls))
+        self.cluster.run(1)
+        self.assertLessEqual(self.leader.metrics().last.index - before, 12)  # two may be those of a digest
+
+    def test_command_whose_reply_is_lost_is_repeated_although_later_ones_get_results(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        link = self.cluster.network.link(self.follower.peer_address, self.leader.peer_address)
+        link.reply_loss, lost = 1, self.follower.propose(Mill.grind(0))
+        self.cluster.run(0.2)
+        link.reply_loss = 0
+        for _ in range(8):
+            self.propose(Mill.grind(0.5), self.follower)
+        self.assertEqual(self.successResultOf(lost), 2)
 
     def slow_down(self) -> None:
         """Leave a batch in flight for two seconds, after one whose reply has taken as long."""

@@ -81,6 +81,7 @@ class _Attempt(Proposal):
     call: OrderedCall
 
     def _deliver(self, index: int, result: Any) -> None:
+        self.call.calls.latest_result = self.call.number
         self.call.calls.release(self.call)
         self.call.callback(Applied(index, result) if self.call.indexed else result)
 
@@ -113,6 +114,9 @@ class OrderedCalls(Part):
         self._session = self._last_number = self._acknowledged = 0
         self._highest_ended = 0
         """The highest number of a call that has ended while it was open."""
+        self.latest_result = 0
+        """The number of the call that has last got a result; 0 if none has since the last check for silence."""
+        self._progress_at = 0.0
         self._has_expired = False
         self._registration: Proposal | None = None
         self._registration_error: ConsensusError | None = None
@@ -297,8 +301,13 @@ class OrderedCalls(Part):
     def _repeat_unanswered(self) -> None:
         """Repeat the calls up to the last one about which the leader has been silent for too long."""
         now, calls, count = self._clock.seconds(), list(self._open.values()), 0
+        # While results come in order, the open calls only wait for their turn. Repetitions would add to the load.
+        if calls and 0 < self.latest_result < calls[0].number:
+            self._progress_at = now
+        self.latest_result = 0
         for position, call in enumerate(calls, 1):
-            if now >= call.attempted_at + call.silence and any(each.sent for each in call.attempts):
+            silence = now - max(call.attempted_at, self._progress_at)
+            if silence >= call.silence and any(each.sent for each in call.attempts):
                 count, call.silence = position, 2 * call.silence
         self._repeat(calls[:count])
         if calls and not self._core.leads:
