@@ -10,7 +10,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak fuzz acceptance mutants compat bench demo clean
+.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -90,6 +90,9 @@ simulate: venv ## Simulate clusters under faults, one for each of some seeds
 soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 CLASS_SEEDS=1..5000
 	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)
+
+promises: venv ## Take an application through deploys, restarts and floods, on all cores: make promises SEEDS=1..200
+	@$(BIN)/python -m tests.promises $(or $(SEEDS),1..200)
 
 # Types and documentation take one core each; the simulator then has those that are free. The tests come last, so that
 # their closing line is the last of the output.

@@ -4,6 +4,8 @@
     what all nodes and clients have in common.
 ``processes``
     clusters of real processes.
+``promises``
+    one application with all features, through simulated minutes of deploys, restarts and floods.
 ``released``
     the files and messages of released versions.
 ``docs``

@@ -1,0 +1,201 @@
+"""A bank that uses every feature of a class. Each payment has an id, so the state shows how often it has been made."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cache, partial
+from typing import Any, ClassVar, Final, NamedTuple
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import spend
+from zlayer_consensus.sqlite import ReplicatedDatabase
+
+ACCOUNTS: Final = range(3)
+CLOSED_ACCOUNT: Final = 9
+SCHEDULE_SECONDS: Final = 20
+OBSERVERS: Final[list[Callable[[Release, str, int], object]]] = []
+"""Called with the release, the method and the id of each call that starts to run."""
+
+
+class Release(NamedTuple):
+    """A version of the code.
+
+    :param moves: how many migrations it has that move the balances to a new field or table. They are not additive.
+    :param additions: how many additive migrations it has. Only a database can have any.
+    :param broken: the method that always fails.
+    """
+
+    number: int = 1
+    moves: int = 0
+    additions: int = 0
+    broken: str = ""
+
+
+class NewBug(Exception):
+    pass
+
+
+class AccountClosed(zc.DomainError):
+    pass
+
+
+def _start(release: Release, method: str, id: int, seconds: float) -> None:
+    for observer in OBSERVERS:
+        observer(release, method, id)
+    spend(seconds)
+    if method == release.broken:
+        raise NewBug(release.number)
+
+
+class Bank(zc.Replicated):
+    """Every call takes ``seconds``. A timer or a task makes a second payment, with the negated id of its command."""
+
+    RELEASE: ClassVar[Release]
+
+    @zc.command
+    def deposit(self, id: int, account: int, seconds: float) -> int:
+        _start(self.RELEASE, "deposit", id, seconds)
+        return self.pay(id, account)
+
+    @zc.query
+    def balance(self, id: int, account: int, seconds: float) -> int:
+        _start(self.RELEASE, "balance", id, seconds)
+        return self.read(account)
+
+    @zc.command
+    def split(self, id: int, account: int, seconds: float, parts: int) -> int:
+        """In every release, this and ``share`` fail for no parts."""
+        _start(self.RELEASE, "split", id, seconds)
+        return self.pay(id, account) // parts
+
+    @zc.query
+    def share(self, id: int, account: int, seconds: float, parts: int) -> int:
+        _start(self.RELEASE, "share", id, seconds)
+        return self.read(account) // parts
+
+    @zc.command
+    def order(self, id: int, account: int, seconds: float, kind: str, takes: float) -> int:
+        _start(self.RELEASE, "order", id, seconds)
+        if kind == "timer":
+            self.timers.set(Bank._credit(-id, account), after=takes)
+        else:
+            (self._mail if kind == "mail" else self._collect).enqueue(-id, account, takes)
+        return self.pay(id, account)
+
+    @zc.task(concurrency=1000)  # so that its own limit never holds one back
+    @staticmethod
+    def _collect(id: int, account: int, seconds: float) -> zc.Command[None]:
+        _start(Release(), "task", id, seconds)
+        return Bank._credit(id, account)
+
+    @zc.task
+    @staticmethod
+    def _mail(id: int, account: int, seconds: float) -> zc.Command[None]:
+        _start(Release(), "task", id, seconds)
+        return Bank._credit(id, account)
+
+    @zc.command
+    def _credit(self, id: int, account: int) -> None:
+        _start(self.RELEASE, "credit", id, 0.001)
+        self.pay(id, account)
+
+    @zc.command(every=SCHEDULE_SECONDS)
+    def _interest(self) -> None:
+        _start(self.RELEASE, "schedule", 0, 0.001)
+        self.pay(0, ACCOUNTS[0])
+
+    @zc.query
+    def statement(self, account: int) -> tuple[int, list[int]]:
+        """Return the balance, and the ids of the payments in their order."""
+        return self.read(account), self.payments_to(account)
+
+    def pay(self, id: int, account: int) -> int:
+        self.write(id, account, balance := self.read(account) + 1)
+        if account == CLOSED_ACCOUNT:
+            raise AccountClosed
+        return balance
+
+    def read(self, account: int) -> int:
+        raise NotImplementedError
+
+    def write(self, id: int, account: int, balance: int) -> None:
+        raise NotImplementedError
+
+    def payments_to(self, account: int) -> list[int]:
+        raise NotImplementedError
+
+
+@dataclass
+class Payment:
+    id: int
+    account: int
+
+
+@dataclass
+class _FieldsBank(Bank):
+    payments: dict[int, Payment] = field(default_factory=dict)
+    by_account = zc.Index(payments, "account")
+
+    def balances(self) -> dict[int, int]:
+        balances: dict[int, int] = getattr(self, f"balances{self.RELEASE.moves}")
+        return balances
+
+    def read(self, account: int) -> int:
+        return self.balances().get(account, 0)
+
+    def write(self, id: int, account: int, balance: int) -> None:
+        self.payments[self.context.index] = Payment(id, account)
+        assert list(self.by_account(account, reverse=True, limit=1)) == [self.context.index]
+        self.balances()[account] = balance
+
+    def payments_to(self, account: int) -> list[int]:
+        return [each.id for each in self.by_account(account).values()]
+
+
+class _DatabaseBank(Bank, ReplicatedDatabase):
+    migrations = {
+        "payments": "CREATE TABLE payments (number INTEGER PRIMARY KEY, id INT, account INT)",
+        "balances": "CREATE TABLE balances0 (account INTEGER PRIMARY KEY, balance INT)",
+    }
+
+    def read(self, account: int) -> int:
+        rows = self.db.execute(f"SELECT balance FROM balances{self.RELEASE.moves} WHERE account = ?", [account])
+        return sum(balance for (balance,) in rows.fetchall())
+
+    def write(self, id: int, account: int, balance: int) -> None:
+        self.db.execute("INSERT INTO payments VALUES (?, ?, ?)", [self.context.index, id, account])
+        self.db.execute(f"REPLACE INTO balances{self.RELEASE.moves} VALUES (?, ?)", [account, balance])
+
+    def payments_to(self, account: int) -> list[int]:
+        rows = self.db.execute("SELECT id FROM payments WHERE account = ? ORDER BY number", [account])
+        return [id for (id,) in rows.fetchall()]
+
+
+def _move_field(number: int, data: dict[str, Any]) -> None:
+    spend(1.0)
+    data[f"balances{number}"] = dict(data[f"balances{number - 1}"])
+
+
+def _move_table(number: int) -> str:
+    return (
+        f"CREATE TABLE balances{number} (account INTEGER PRIMARY KEY, balance INT);"
+        f"INSERT INTO balances{number} SELECT * FROM balances{number - 1}"
+    )
+
+
+@cache
+def bank(release: Release, is_database: bool) -> type[Bank]:
+    """Return the class of a release. As the manual advises, a migration keeps the field or table that it replaces."""
+    name, moves = f"Release{release.number}", range(1, release.moves + 1)
+    attributes: dict[str, Any] = {"RELEASE": release, "__module__": __name__}
+    if is_database:
+        attributes["migrations"] = {f"move{each}": _move_table(each) for each in moves} | {
+            f"add{each}": f"CREATE TABLE notes{each} (text TEXT)" for each in range(release.additions)
+        }
+        return type(name, (_DatabaseBank,), attributes, name="bank")
+    fields = [f"balances{each}" for each in (0, *moves)]
+    attributes["migrations"] = {f"move{each}": partial(_move_field, each) for each in moves}
+    attributes["__annotations__"] = dict.fromkeys(fields, dict[int, int])
+    attributes |= {each: field(default_factory=dict) for each in fields}
+    return dataclass(type(name, (_FieldsBank,), attributes, name="bank"))

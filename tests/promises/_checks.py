@@ -1,0 +1,274 @@
+"""The promises, as checks of a history. Promise 1, that no member stops or logs a traceback, needs none."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from math import inf
+from typing import Final
+
+from ._application import SCHEDULE_SECONDS, Release
+from ._history import CLIENT, QUERIES, Call, History, Period, Probation, Run, Violation, caller_name
+
+QUIET_SECONDS: Final = 62.0
+"""A minute, and the time that a member takes to look at its problems again."""
+_ANSWERS: Final = ("ok", "AccountClosed", "ZeroDivisionError", "NewBug")
+"""The outcomes that a method gives."""
+_REFUSALS: Final = ("Overloaded", "DeadlineExceeded")
+_FAULTS: Final = ("pause", "crash", "power loss")
+_SLOW_SECONDS: Final = 0.5
+_AFTERMATH: Final = 1.0
+"""The seconds that callers may take to find a new leader."""
+
+
+def check(history: History) -> Iterator[Violation]:
+    """Yield every violation."""
+    balances, server = _Balances(history), _IdealServer(history)
+    yield from _effects(history)
+    yield from _reads(history, balances)
+    for release, probation in history.probations.items():
+        yield from (_bad_release if release.broken else _good_release)(history, release, probation)
+    yield from _outcomes(history, server)
+    yield from _replacements(history)
+    yield from _floods(history)
+    yield from _timers_and_tasks(history)
+    yield from _live_queries(history, balances, server)
+    yield from _status(history)
+
+
+def _meets(periods: Iterable[Period], start: float, end: float) -> bool:
+    return any(each.overlaps(start - _AFTERMATH, end) for each in periods)
+
+
+def _faults(history: History) -> list[Period]:
+    return [each for each in history.outages if each.kind in _FAULTS]
+
+
+def _is_excused(history: History, at: int, start: float, end: float) -> bool:
+    """Return whether the leader was being replaced, or a member that the caller may have used was paused."""
+    pauses = (each for each in history.outages if each.kind == "pause" and at in (CLIENT, each.at))
+    return _meets(history.replacements, start, end) or _meets(pauses, start, end)
+
+
+def _subject(call: Call) -> str:
+    return f"a {'query' if call.method in QUERIES else 'command'} of a {'client' if call.at == CLIENT else 'member'}"
+
+
+class _Balances:
+    """The highest balance of each account that any caller had been given by a time. Balances only rise."""
+
+    def __init__(self, history: History) -> None:
+        self._known = defaultdict[int, list[tuple[float, int]]](lambda: [(0, 0)])
+        for call in sorted(history.calls, key=lambda each: each.ended):
+            if call.balance > self._known[call.account][-1][1]:
+                self._known[call.account].append((call.ended, call.balance))
+
+    def before(self, time: float, account: int) -> int:
+        known = self._known[account]
+        return known[bisect_left(known, (time, 0)) - 1][1]
+
+
+class _IdealServer:
+    """Runs all calls at half the speed, and none without a leader. It drops those that would start too late."""
+
+    def __init__(self, history: History) -> None:
+        work = [(each.started, 2 * max(each.cost, _slow(each)), each.timeout) for each in history.calls]
+        stalls = history.replacements + [each for each in history.outages if each.kind == "pause"]
+        self._times, self._backlogs = [0.0], [0.0]
+        for time, seconds, timeout in sorted(work):
+            backlog = self._at(time, -1)
+            backlog = max([backlog, *(each.end - time for each in stalls if each.start <= time < each.end)])
+            self._times.append(time)
+            self._backlogs.append(backlog + seconds * (backlog < timeout))
+
+    def _at(self, time: float, position: int) -> float:
+        return max(0.0, self._backlogs[position] - (time - self._times[position]))
+
+    def backlog(self, start: float, end: float) -> float:
+        """Return the most seconds of work that it has at any time between two others."""
+        first, last = bisect_right(self._times, start), bisect_right(self._times, end)
+        return max([self._at(start, first - 1), *self._backlogs[first:last]])
+
+
+def _slow(call: Call) -> float:
+    return call.seconds if call.seconds >= _SLOW_SECONDS else 0.0
+
+
+def _effects(history: History) -> Iterator[Violation]:
+    """2: Each acknowledged command has taken effect once, and so has each timer and each call that a task returns."""
+    payments = Counter(id for _, ids in history.statements.values() for id in ids)
+    for call in (each for each in history.calls if each.method not in QUERIES):
+        times = payments[call.id]
+        if times > 1 or not (call.is_in_doubt or times == (call.outcome == "ok")):
+            yield Violation(2, "a command has not the effect of its outcome", call.ended, f"{times} times: {call}")
+        elif call.outcome == "ok" and history.statements[call.account][1][call.balance - 1 : call.balance] != [call.id]:
+            yield Violation(2, "a command has a wrong result", call.ended, str(call))
+        if call.method == "order" and payments[-call.id] != times:
+            yield Violation(2, "a timer or a task has not one effect", call.ended, f"{payments[-call.id]} of {call}")
+    for account, (balance, ids) in history.statements.items():
+        if balance != len(ids):
+            yield Violation(2, "a balance is wrong", history.end, f"{balance} for {len(ids)} payments to {account}")
+    latest: dict[tuple[int, int], int] = {}
+    for call in history.calls:
+        if call.at != CLIENT and call.method not in QUERIES and call.outcome == "ok":
+            if call.balance < latest.get((call.at, call.account), 0):
+                yield Violation(2, "a member's command overtakes an earlier one", call.ended, str(call))
+            latest[call.at, call.account] = call.balance
+
+
+def _reads(history: History, balances: _Balances) -> Iterator[Violation]:
+    """2: A query sees every command that was acknowledged before it, also across a migration."""
+    for call in history.calls:
+        if call.outcome == "ok" and call.balance < (least := balances.before(call.started, call.account)):
+            yield Violation(2, f"a read is stale{_if_migrating(history, call.ended)}", call.ended, f"< {least}: {call}")
+
+
+def _if_migrating(history: History, time: float) -> str:
+    releases = [each for each, probation in history.probations.items() if probation.period.start <= time + 1]
+    return " after a migration" if len({each.moves for each in releases[-2:]}) > 1 else ""
+
+
+def _meets_old_bug(history: History, runs: Iterable[Run]) -> list[bool]:
+    return [history.calls[each.id - 1].extra == (0,) for each in runs if each.id > 0]
+
+
+def _good_release(history: History, release: Release, probation: Probation) -> Iterator[Violation]:
+    """3: It passes, unless its callers meet an old bug much more often than before, or in a method's first calls."""
+    if probation.failure:
+        runs = [each for each in history.runs if each.method == probation.failed_method]
+        runs = [each for each in runs if each.time <= probation.period.end + 1]
+        before = _meets_old_bug(history, (each for each in runs if each.release != release))
+        now = _meets_old_bug(history, (each for each in runs if each.release == release and each.is_at_leader))
+        is_more_often = sum(now) >= 10 and sum(now) / len(now) > 1.5 * sum(before) / max(1, len(before))
+        if not is_more_often and sum(now[:5]) < 5:
+            text = f"{probation.failure}; before, {sum(before)} of {len(before)} calls failed"
+            yield Violation(3, "a good release fails", probation.period.end + 1, text)
+
+
+def _bad_release(history: History, release: Release, probation: Probation) -> Iterator[Violation]:
+    """3: It fails once ten calls have met its bug, or forty if many failed before. Two seconds later, none does."""
+    runs = [each for each in history.runs if each.method == release.broken]
+    before = _meets_old_bug(history, (each for each in runs if each.time < probation.period.start))
+    share = sum(before) / max(1, len(before))
+    met = [
+        each for each in runs if each.release == release and each.id and history.calls[each.id - 1].outcome == "NewBug"
+    ]
+    counted = [each.time for each in met if each.is_at_leader and each.time >= probation.period.start]
+    needed = 10 if share < 0.3 else 40
+    due = counted[needed - 1] if share <= 0.5 and len(counted) >= needed else inf
+    if not probation.failure:
+        if due < probation.period.start + 28:
+            yield Violation(3, "a bad release passes", due, f"{release}, after {len(counted)} failures")
+        return
+    for run in (each for each in met if each.time > min(due, probation.period.end) + 2):
+        if not _meets(history.outages, run.time - 2, run.time):  # without some member, it may have to lead
+            kind = "answers queries" if run.method in QUERIES else "runs commands"
+            yield Violation(3, f"a failed release {kind}", run.time, str(run))
+
+
+def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
+    """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call."""
+    slow = [
+        Period(run.time, run.time + seconds)
+        for run in history.runs
+        if run.id > 0 and (seconds := _slow(history.calls[run.id - 1]))
+    ]
+    for call in history.calls:
+        span = call.started, call.ended
+        if call.outcome in (*_ANSWERS, "lost") or _is_excused(history, call.at, *span):
+            continue
+        if server.backlog(*span) < call.timeout / 2:
+            yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
+        elif call.outcome not in _REFUSALS and not _meets(history.outages + slow, *span):
+            yield Violation(5, f"{_subject(call)} ends with {call.outcome} at a high load", call.ended, str(call))
+
+
+def _replacements(history: History) -> Iterator[Violation]:
+    """4: Replacing the leader excuses so much that it needs a cause."""
+    causes = history.outages + [each.period for each in history.probations.values()]
+    for each in history.replacements:
+        if not _meets(causes, each.start - 15, each.end + 5):
+            yield Violation(4, "the leader is lost without a cause", each.end, "")
+
+
+def _floods(history: History) -> Iterator[Violation]:
+    """5: Above the capacity, calls go on at half of it or more, counted from a flood's first timeout on."""
+    work = defaultdict[int, float](float)
+    for id, time in {each.id: each.time for each in history.runs if each.id > 0}.items():
+        if (call := history.calls[id - 1]).outcome in (*_ANSWERS, "lost") or _slow(call):
+            work[int(time)] += call.cost
+    for first, *_, last in (each for each in history.floods if len(each) > 1):
+        seconds = range(int(first.started + first.timeout) + 1, int(last.started))
+        counted = [each for each in seconds if not _is_excused(history, first.at, each, each + 1)]
+        if len(counted) >= 8 and (share := sum(work[each] for each in counted) / len(counted)) < 0.5:
+            kind = f"a flood collapses for {_subject(first)}"
+            yield Violation(5, kind, last.started, f"{share:.0%} of the capacity, from {first}")
+
+
+def _timers_and_tasks(history: History) -> Iterator[Violation]:
+    """6: A due timer or task starts within 15 s of the last change of the leader, and the pause of a repetition."""
+    starts = defaultdict[tuple[str, int], list[float]](list)
+    for run in history.runs:
+        starts[run.method, run.id].append(run.time)
+
+    def late(what: str, due: float, start: float, pause: float = 0) -> Iterator[Violation]:
+        changes = sorted(each.end for each in history.replacements if due < each.end < start)
+        if (wait := max(later - earlier for earlier, later in pairwise([due, *changes, start]))) > 15 + pause:
+            yield Violation(6, f"{what} is late", start, f"by {wait:.0f} s; it was due at {due:.2f}")
+
+    for earlier, later in pairwise([0, *starts["schedule", 0], history.end]):
+        yield from late("a schedule", earlier + SCHEDULE_SECONDS, later)
+    for call in (each for each in history.calls if each.method == "order" and each.outcome == "ok"):
+        (kind, takes), credited = call.extra, min(starts["credit", -call.id], default=history.end)
+        if kind == "timer":
+            yield from late("a timer", call.ended + takes, credited)
+            if credited < call.started + takes - 0.05:
+                yield Violation(6, "a timer is early", credited, str(call))
+            continue
+        due = call.ended
+        for attempt, start in enumerate(starts["task", -call.id]):
+            is_suspected = sum(each.overlaps(call.started, start) for each in _faults(history)) > 1
+            if not is_suspected:
+                what = "a task after a new leader" if _meets(history.replacements, due - 60, start) else "a task"
+                yield from late(what, due, start, 2**attempt - 1)
+            due = start + takes
+        yield from late("the call that a task returns", due, credited)
+
+
+def _live_queries(history: History, balances: _Balances, server: _IdealServer) -> Iterator[Violation]:
+    """7: A live query has the latest value within 5 s of quiet. A little other traffic counts as quiet."""
+    for live in history.live_queries:
+        name, period = f"of account {live.account} at {caller_name(live.at)}", live.period
+        if live.error and "NewBug" not in live.error:
+            yield Violation(7, "a live query ends", period.end, f"{name}: {live.error}")
+        first = period.start, balances.before(period.start, live.account) - 1
+        for (_, earlier), (time, later) in pairwise([first, *live.results]):
+            if later <= earlier:
+                yield Violation(7, f"a live query goes back{_if_migrating(history, time)}", time, name)
+        for time in range(int(period.start) + 6, int(period.end)):
+            balance = [first, *live.results][bisect_left(live.results, (time, 0))][1]
+            is_behind = balance < balances.before(time - 5, live.account)
+            if is_behind and server.backlog(time - 5, time) < 1 and not _is_excused(history, live.at, time - 5, time):
+                yield Violation(7, f"a live query is behind{_if_migrating(history, time)}", time, f"{name}: {balance}")
+
+
+def _status(history: History) -> Iterator[Violation]:
+    """8: After a quiet minute the status shows no problem. If calls are refused for half a minute, it shows one."""
+    runs = [each for each in history.runs if each.method != "schedule"]
+    busy = [each.time for each in runs] + [each.ended for each in history.calls]
+    busy = sorted([0.0, *busy, *(time for each in history.outages for time in (each.start, each.end))])
+    has_failed = [each.method == each.release.broken or any(_meets_old_bug(history, [each])) for each in runs]
+    failures = [each.time for each, is_failure in zip(runs, has_failed, strict=True) if is_failure]
+    refused = {int(each.ended / 5) for each in history.calls if each.outcome in _REFUSALS}
+    shown_at = 0.0
+    for time, kinds in history.problems:
+        if kinds and time > busy[bisect_right(busy, time) - 1] + QUIET_SECONDS:
+            remembered = {"calls_fail"} if any(time - 605 < each < time for each in failures) else set()
+            is_deployed = any(each.kind == "restart" and each.start > time for each in history.outages)
+            for kind in kinds - remembered - ({"release_failed"} if is_deployed else set()):
+                yield Violation(8, f"the status shows {kind} after a quiet minute", time, "")
+        shown_at = time if kinds - {"calls_fail"} else shown_at
+        if time > shown_at + 35 and refused.issuperset(range(int(time / 5) - 7, int(time / 5))):
+            yield Violation(8, "the status shows no refusals", time, "")

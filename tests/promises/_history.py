@@ -1,0 +1,129 @@
+"""What callers, methods and an operator have observed in one run. Times are simulated seconds from its start."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import Any, Final, NamedTuple
+
+import attrs
+
+from ._application import Release
+
+CLIENT: Final = 0
+"""Stands for a remote client where a member's id is expected."""
+QUERIES: Final = ("balance", "share")
+
+
+@attrs.define(eq=False)
+class Call:
+    """A command or a query.
+
+    :param at: the member whose program has made it.
+    :param cost: for how many seconds it keeps a member from running other calls.
+    :param extra: the arguments after ``seconds``.
+    :param outcome: ``ok``, or the name of the error or of the bug; ``lost`` if the caller's process has ended first.
+    :param is_in_doubt: whether the caller does not know if it has taken effect.
+    """
+
+    id: int
+    at: int
+    method: str
+    account: int
+    seconds: float
+    cost: float
+    extra: tuple[Any, ...]
+    timeout: float
+    started: float
+    ended: float = inf
+    outcome: str = "lost"
+    is_in_doubt: bool = True
+    balance: int = 0
+    error: str = ""
+
+    def __str__(self) -> str:
+        call = f"{self.method} #{self.id} of {self.seconds:g} s at {caller_name(self.at)}, timeout {self.timeout:g}"
+        return f"{call}, from {self.started:.2f} to {self.ended:.2f}: {self.outcome} ({self.error or self.balance})"
+
+
+class Run(NamedTuple):
+    """The start of a method. That of a live query has the id 0."""
+
+    time: float
+    at: int
+    is_at_leader: bool
+    release: Release
+    method: str
+    id: int
+
+
+@attrs.define
+class Period:
+    """A time in which a member is down or paused, or in which no leader runs commands."""
+
+    start: float
+    end: float = inf
+    kind: str = ""
+    at: int = 0
+
+    def overlaps(self, start: float, end: float) -> bool:
+        return self.start <= end and start <= self.end
+
+
+@attrs.define
+class LiveQuery:
+    """One loop over the balance of an account, with the time and the value of each result."""
+
+    at: int
+    account: int
+    period: Period
+    results: list[tuple[float, int]] = attrs.Factory(list)
+    error: str = ""
+
+
+@attrs.define
+class Probation:
+    """From when a release was first seen to lead until it was last seen on probation, and why it has failed."""
+
+    period: Period
+    failure: str = ""
+    failed_method: str = ""
+
+
+class Violation(NamedTuple):
+    """A broken promise. ``kind`` is the same whenever it is broken in the same way."""
+
+    promise: int
+    kind: str
+    time: float
+    text: str
+
+
+@attrs.define
+class History:
+    """The observations of a run, each list in the order of time.
+
+    :param outages: the restarts, crashes and pauses.
+    :param replacements: when the leader was being replaced, or was migrating.
+    :param floods: the calls of each flood above the capacity.
+    :param problems: the kinds that any member has shown, at short intervals.
+    :param statements: the balance and the payments of each account at the end.
+    :param violations: those that show without a check.
+    :param events: what the operator has done and the members have logged.
+    """
+
+    calls: list[Call] = attrs.Factory(list)
+    runs: list[Run] = attrs.Factory(list)
+    outages: list[Period] = attrs.Factory(list)
+    replacements: list[Period] = attrs.Factory(list)
+    floods: list[list[Call]] = attrs.Factory(list)
+    live_queries: list[LiveQuery] = attrs.Factory(list)
+    probations: dict[Release, Probation] = attrs.Factory(dict)
+    problems: list[tuple[float, set[str]]] = attrs.Factory(list)
+    statements: dict[int, tuple[int, list[int]]] = attrs.Factory(dict)
+    violations: list[Violation] = attrs.Factory(list)
+    events: list[tuple[float, str]] = attrs.Factory(list)
+    end: float = 0.0
+
+
+def caller_name(at: int) -> str:
+    return "a client" if at == CLIENT else f"node {at}"

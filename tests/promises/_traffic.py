@@ -1,0 +1,268 @@
+"""What callers do. Each kind of traffic draws its sizes over several powers of ten."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import exp, log
+from random import Random
+from typing import Any, Final, NamedTuple, Self
+
+from twisted.internet.defer import CancelledError, Deferred, gatherResults, succeed
+from twisted.python.failure import Failure
+
+import zlayer_consensus as zc
+from zlayer_consensus.errors import CallFailed, ConsensusError, IndeterminateError
+
+from ._application import ACCOUNTS, CLOSED_ACCOUNT, Bank
+from ._cluster import Cluster
+from ._history import CLIENT, QUERIES, Call, LiveQuery, Period
+
+ROUTES: Final = ("leader", "follower", "client")
+_MOST_CALLS: Final = 3000
+"""Bounds a flood and a loop of bursts, and with them the real time of a run."""
+_QUERY_THREADS, _BATCH_SECONDS = 4, 0.025
+"""Of a database; see :func:`cost_of`."""
+
+
+def spread(random: Random, least: float, most: float) -> float:
+    """Draw a number with two digits, with the same chance for each power of ten."""
+    return float(f"{exp(random.uniform(log(least), log(most))):.2g}")
+
+
+def _timeout(random: Random) -> float:
+    return random.choice((1, 2, 10, 10, 10, 60))
+
+
+def cost_of(cluster: Cluster, method: str, seconds: float) -> float:
+    """Return the inverse of the capacity. A database runs several queries at once, but commits each batch first."""
+    if not cluster.setup.is_database:
+        return seconds
+    if method in QUERIES:
+        return seconds / _QUERY_THREADS
+    return seconds + 2 * cluster.setup.delay * min(1, seconds / _BATCH_SECONDS)
+
+
+class Caller:
+    """Makes calls from the programs in the members, or with a client of its own, and records them.
+
+    :param is_wanted: returns whether traffic without an end of its own is to go on.
+    """
+
+    def __init__(self, cluster: Cluster, random: Random, is_wanted: Callable[[], bool]) -> None:
+        self.cluster, self.random, self.is_wanted = cluster, random, is_wanted
+        self._client = cluster.client()
+
+    def followers(self) -> list[int]:
+        return [each for each in self.cluster.processes if each != self.cluster.leader_id]
+
+    def choose(self, route: str = "") -> int:
+        """Return who calls on a route, by default on any."""
+        callers = {"leader": [self.cluster.leader_id], "follower": self.followers(), "client": [CLIENT]}
+        return self.random.choice(callers[route or self.random.choice(ROUTES)])
+
+    def program(self, at: int) -> tuple[zc.Calls[Any, Any], Callable[[], bool]] | None:
+        """Return what a program calls, and a function that says whether it has ended; None if it does not run now."""
+        if at == CLIENT:
+            return self._client, lambda: False
+        process = self.cluster.processes[at]
+        is_running = process.was_ready and not process.is_stopping and self.cluster.is_running(process)
+        return (process.node, lambda: process.is_stopping) if is_running else None
+
+    def call(self, at: int, method: str, seconds: float, *extra: object, timeout: float = 10) -> Deferred[Call | None]:
+        """Make a call, unless the program does not run. Fires with its record when it has ended."""
+        cluster, calls = self.cluster, self.cluster.history.calls
+        if (program := self.program(at)) is None:
+            return succeed(None)
+        target, has_ended = program
+        account = CLOSED_ACCOUNT if self.random.random() < 0.03 else self.random.choice(ACCOUNTS)
+        cost = cost_of(cluster, method, seconds)
+        call = Call(len(calls) + 1, at, method, account, seconds, cost, extra, timeout, cluster.now)
+        calls.append(call)
+
+        def ended(result: int | Failure) -> Call:
+            call.ended = cluster.now
+            if has_ended():
+                return call
+            if isinstance(result, Failure):
+                error = result.value
+                call.outcome = error.exception if isinstance(error, CallFailed) else type(error).__name__
+                call.is_in_doubt, call.error = isinstance(error, IndeterminateError), str(error)
+            else:
+                call.outcome, call.is_in_doubt, call.balance = "ok", False, result
+            return call
+
+        send: Any = target.query if method in QUERIES else target.propose
+        sent: Deferred[int] = send(getattr(Bank, method)(call.id, account, seconds, *extra), timeout=timeout)
+        return sent.addTimeout(timeout + 30, cluster.clock).addBoth(ended)  # that of a dead process may never fire
+
+
+class Steady(NamedTuple):
+    """Quick commands and queries on all routes. With ``bug_share``, so many of them meet the old bug."""
+
+    rate: float
+    bug_share: float
+    timeout: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        return cls(spread(random, 0.2, 8), random.choice((0, 0.02, 0.1, 0.1, 0.4)), _timeout(random))
+
+    async def run(self, caller: Caller) -> None:
+        random = caller.random
+        while caller.is_wanted():
+            method = random.choice(("deposit", "balance", "split", "share"))
+            parts = [int(random.random() >= self.bug_share)] if method in ("split", "share") else []
+            _ = caller.call(caller.choose(), method, 0.001, *parts, timeout=self.timeout)
+            await caller.cluster.sleep(random.expovariate(self.rate))
+
+
+class Bursts(NamedTuple):
+    """Programs make many calls at once, and wait for all of them. On the route of a follower, every follower does."""
+
+    route: str
+    method: str
+    size: int
+    rounds: int
+    seconds: float
+    timeout: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        size = round(max(spread(random, 1, 1000), spread(random, 1, 1000)))
+        rounds = random.choice((1, min(100, _MOST_CALLS // 2 // size)))
+        route, method = random.choice((*ROUTES, "follower")), random.choice(("deposit", "deposit", "balance"))
+        return cls(route, method, size, rounds, spread(random, 0.0003, 0.01), _timeout(random))
+
+    async def run(self, caller: Caller) -> None:
+        callers = caller.followers() if self.route == "follower" else [caller.choose(self.route)]
+        await gatherResults([Deferred.fromCoroutine(self._loop(caller, at)) for at in callers])
+
+    async def _loop(self, caller: Caller, at: int) -> None:
+        for _ in range(self.rounds):
+            calls = [caller.call(at, self.method, self.seconds, timeout=self.timeout) for _ in range(self.size)]
+            await gatherResults(calls)
+
+
+class Flood(NamedTuple):
+    """Calls arrive at ``load`` times the capacity, whatever becomes of them."""
+
+    route: str
+    method: str
+    load: float
+    seconds: float
+    timeout: float
+    duration: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        method, timeout = random.choice(("deposit", "balance")), _timeout(random)
+        load, duration = max(spread(random, 0.1, 10), spread(random, 0.1, 10)), timeout + spread(random, 8, 45)
+        seconds = min(timeout / 20, max(spread(random, 0.02, 0.2), round(load * duration / _MOST_CALLS, 3)))
+        return cls(random.choice(ROUTES), method, load, seconds, timeout, duration)
+
+    async def run(self, caller: Caller) -> None:
+        cluster, at, calls = caller.cluster, caller.choose(self.route), list[Deferred[Call | None]]()
+        start, rate = cluster.now, self.load / cost_of(cluster, self.method, self.seconds)
+        while cluster.now < start + self.duration and len(calls) < 2 * _MOST_CALLS and caller.program(at):
+            while len(calls) <= (cluster.now - start) * rate:
+                calls.append(caller.call(at, self.method, self.seconds, timeout=self.timeout))
+            await cluster.sleep(self.seconds * caller.random.uniform(0.5, 1))
+        if (ended := [each for each in await gatherResults(calls) if each]) and self.load > 1:
+            cluster.history.floods.append(ended)
+
+
+class SlowCalls(NamedTuple):
+    """A method that is usually quick takes long for a few calls in a row."""
+
+    route: str
+    method: str
+    calls: int
+    seconds: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        method = random.choice(("deposit", "deposit", "balance"))
+        return cls(random.choice(ROUTES), method, random.randint(1, 6), spread(random, 0.5, 4))
+
+    async def run(self, caller: Caller) -> None:
+        at = caller.choose(self.route)
+        for _ in range(self.calls):
+            await caller.call(at, self.method, self.seconds)
+
+
+class BadInput(NamedTuple):
+    """A caller meets the old bug, and tries again a few times."""
+
+    method: str
+    calls: int
+    interval: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        return cls(random.choice(("split", "share")), random.randint(1, 8), spread(random, 0.3, 5))
+
+    async def run(self, caller: Caller) -> None:
+        at = caller.choose()
+        for _ in range(self.calls):
+            await caller.call(at, self.method, 0.001, 0)
+            await caller.cluster.sleep(self.interval)
+
+
+class Orders(NamedTuple):
+    """Commands set timers that are due after ``takes`` seconds, or enqueue tasks that run for so long."""
+
+    kind: str
+    calls: int
+    takes: float
+    interval: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        kind, calls = random.choice(("timer", "mail", "collect", "collect")), round(spread(random, 1, 50))
+        takes = (
+            spread(random, 0.001, 0.05) if kind == "mail" else max(spread(random, 0.01, 30), random.randint(-30, 30))
+        )
+        return cls(kind, calls, takes, spread(random, 0.01, 60 / calls))
+
+    async def run(self, caller: Caller) -> None:
+        for _ in range(self.calls):
+            _ = caller.call(caller.choose(), "order", 0.001, self.kind, self.takes, timeout=60)
+            await caller.cluster.sleep(self.interval)
+
+
+class LiveQueries(NamedTuple):
+    """Programs follow balances. One whose loop ends starts another a second later."""
+
+    loops: int
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        return cls(round(spread(random, 1, 8)))
+
+    async def run(self, caller: Caller) -> None:
+        loops = [(caller.choose(), caller.random.choice(ACCOUNTS)) for _ in range(self.loops)]
+        await gatherResults([Deferred.fromCoroutine(_keep_watching(caller, *each)) for each in loops])
+
+
+async def _keep_watching(caller: Caller, at: int, account: int) -> None:
+    cluster = caller.cluster
+
+    async def watch(target: zc.Calls[Any, Any], live: LiveQuery, has_ended: Callable[[], bool]) -> None:
+        try:
+            async for balance in target.watch(Bank.balance(0, account, 0.001)):
+                live.results.append((cluster.now, balance))
+        except CancelledError:
+            pass  # it is no longer wanted
+        except ConsensusError as error:
+            live.error = "" if has_ended() else str(error)
+        live.period.end = min(live.period.end, cluster.now)
+
+    while caller.is_wanted():
+        await cluster.sleep(1)
+        if program := caller.program(at):
+            (target, has_ended), live = program, LiveQuery(at, account, Period(cluster.now))
+            cluster.history.live_queries.append(live)
+            watching = Deferred.fromCoroutine(watch(target, live, has_ended))
+            while caller.is_wanted() and not has_ended() and not watching.called:
+                await cluster.sleep(0.5)
+            watching.cancel()
