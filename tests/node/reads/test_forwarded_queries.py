@@ -10,7 +10,7 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import spend
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.live_queries import Follower
-from tests.kits.simulated_nodes.node_cluster import parts
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from zlayer_consensus.node._reads import _forwarded_queries
@@ -133,6 +133,7 @@ class FloodTests(DeployTestCase):
         outcomes = [getattr(self.cluster.outcome(each), "type", None) for each in queries]
         self.assertEqual(set(outcomes), {None, Overloaded})
         self.assertGreater(outcomes.count(None), 99)
+        self.assertIn("wait for the leading release", problems_of(self.nodes[3], "too_many_queries")[""])
 
 
 class DatabaseTests(FieldsTests):

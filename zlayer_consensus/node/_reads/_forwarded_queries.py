@@ -38,6 +38,7 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
 from .._base._lifecycle import end_all
+from .._base._problems import TOO_MANY_QUERIES
 from .._execution._large_calls import LargeCalls
 from .._execution._processor import CommandProcessor
 from .._execution._queries import QueryCall
@@ -122,13 +123,17 @@ class ForwardedQueries(Part):
         if not call.may_forward or (call.encoded and not self._is_enabled()):  # a client can ask the leader itself
             raise self._not_leader()
         if len(self._queue) >= self._config.max_pending_reads:
-            raise Overloaded("queries for the leading release", self._config.max_pending_reads)
+            raise self._overloaded(self._config.max_pending_reads)
         data = _at_most(MAX_PROPOSAL_BYTES, "query", self._types.encode_query(call.query))
         waiting = _Waiting(call, data, self._state.index)
         self._deadlines.add(waiting, in_order=False)
         self._queue.append(waiting)
         self._timer.start_by(self._clock.seconds())
         return waiting
+
+    def _overloaded(self, limit: int) -> Overloaded:
+        self._problems.refused(TOO_MANY_QUERIES, "refuses queries, because too many wait for the leading release")
+        return Overloaded("queries for the leading release", limit)
 
     def _is_enabled(self) -> bool:
         return self._core.settled_membership.levels.toolkit >= FORWARDED_QUERIES_LEVEL
@@ -147,9 +152,8 @@ class ForwardedQueries(Part):
             elif leader is None or leader == self._me.node_id or not self._is_enabled():
                 self._queue.appendleft(waiting)
                 self._paused_until = now + _AGAIN_SECONDS
-            elif now - self._paused_until > waiting.call.timeout / 2 > waiting.deadline - now and self._sent:
-                # In a flood, each query would otherwise get its turn just before its deadline.
-                waiting.errback(Overloaded("queries for the leading release", _WINDOW))
+            elif self._is_late(waiting, now):
+                waiting.errback(self._overloaded(_WINDOW))
             else:
                 self._send(waiting, leader)
         if self._queue or self._sent:
@@ -157,6 +161,14 @@ class ForwardedQueries(Part):
 
     def _can_answer(self) -> bool:
         return self._state.readable and self._release.is_leading and not self._release.is_superseded
+
+    def _is_late(self, waiting: _Waiting, now: float) -> bool:
+        """Return whether a query has spent half of its time behind others. Waiting for a leader does not count.
+
+        In a flood, each query would otherwise get its turn just before its deadline.
+        """
+        half = waiting.call.timeout / 2
+        return bool(self._sent) and waiting.deadline - now < half and now - self._paused_until > half
 
     def _send(self, waiting: _Waiting, leader: int) -> None:
         seconds = min(max(0.001, waiting.deadline - self._clock.seconds()), waiting.call.timeout)
