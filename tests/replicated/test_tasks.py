@@ -9,13 +9,16 @@ from math import inf
 from typing import Any
 
 import pytest
+from twisted.internet.defer import DeferredList
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
+from zlayer_consensus.raft import NewEntry
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.status import TaskStatus
 from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing._node_internals import NodeInternals
 
 ATTEMPTS: list[tuple[str, str, int]] = []
 """The address, the id and the number of each attempt."""
@@ -412,6 +415,91 @@ class FieldsTests(ClassTestCase):
 
 
 class DatabaseTests(FieldsTests):
+    kind = ShopInTable
+
+
+class AttemptTests(ClassTestCase):
+    """The records of one task. The test proposes them in the place of several leaders."""
+
+    kind: Any = Shop
+
+    def setUp(self) -> None:
+        ATTEMPTS.clear()
+        OUTSIDE.clear()
+        self.node = self.start(self.kind, 1)
+        NodeInternals(self.node).choose_tasks(lambda _: None)
+        self.propose(Methods.pay(["a"]))
+
+    def task(self) -> Any:
+        [task] = self.node.machine.all_tasks({})
+        return task
+
+    def outcome(self, event: object) -> Any:
+        """Return the command that ends the present attempt, if that raises or returns this."""
+        OUTSIDE["a"] = [event]
+        return self.task().run(1 << 16)[0]
+
+    def record(self, *commands: bytes) -> list[bool]:
+        """Run commands in one shared entry; return for each whether it was accepted."""
+        calls = [parts(self.node).proposals.submit(NewEntry(each), None) for each in commands]
+        entries = self.node.metrics().last.index
+        results = self.cluster.result(DeferredList(calls, consumeErrors=True))
+        self.assertEqual(self.node.metrics().last.index, entries + 1)
+        return [is_accepted for is_accepted, _ in results]
+
+    def restart_from_snapshot(self) -> None:
+        self.cluster.result(self.node.snapshot())
+        self.node = self.restart(1, kill=True)
+        NodeInternals(self.node).choose_tasks(lambda _: None)
+        self.propose(Methods.pay([]))
+
+    def test_attempt_starts_once_within_an_entry_and_after_a_snapshot(self) -> None:
+        start = self.task().start()
+        self.assertEqual(self.record(start, start), [True, False])
+        self.restart_from_snapshot()
+        self.assertEqual(self.record(start), [False])
+
+    def test_attempt_that_starts_and_fails_within_an_entry_counts_once_and_cannot_start_again(self) -> None:
+        start, failure = self.task().start(), self.outcome(OSError())
+        self.assertEqual(self.record(start, failure, failure, start), [True, True, True, False])
+        self.assertEqual((self.task().failures, self.task().is_started), (1, False))
+
+    def test_attempt_whose_start_is_refused_does_not_run(self) -> None:
+        stale = self.task()
+        self.record(stale.start())
+        NodeInternals(self.node).choose_tasks(lambda _: stale)
+        self.cluster.run(1)
+        self.assertEqual(ATTEMPTS, [])
+
+    def test_only_the_first_result_within_an_entry_takes_effect(self) -> None:
+        self.record(self.task().start(), *(self.outcome(Methods._shipped(each)) for each in ("first", "second")))
+        self.cluster.run(0.5)
+        self.assertEqual(self.query(self.kind.labels()), ["first"])
+
+    def test_refusal_of_an_attempt_that_was_given_up_drops_the_task_for_good(self) -> None:
+        events = zc.DomainError("no_such_address"), OSError(), Methods._shipped("late")
+        self.record(self.task().start(), self.task().give_up(), *map(self.outcome, events))
+        self.cluster.run(0.5)
+        self.assertEqual((self.query(self.kind.labels()), self.node.metrics().tasks), ([], {}))
+
+    def test_invalid_result_of_an_attempt_that_was_given_up_holds_the_task_also_after_a_snapshot(self) -> None:
+        self.record(self.task().start(), self.task().give_up(), self.outcome("invalid"))
+        self.restart_from_snapshot()
+        self.assertEqual(self.node.machine.due_tasks(1 << 40, {}, True), [])
+
+    def test_attempt_that_is_handed_back_and_given_up_in_either_order_is_no_failure(self) -> None:
+        for attempt, order in ((1, 1), (2, -1)):
+            self.record(self.task().start(), *[self.task().hand_back(), self.task().give_up()][::order])
+            self.assertEqual((self.task().failures, problems_of(self.node, "tasks_fail")), (attempt, {}))
+
+    def test_lost_attempts_are_counted_across_snapshots(self) -> None:
+        for is_suspected in (False, True):
+            self.record(self.task().start(), self.task().give_up())
+            self.restart_from_snapshot()
+            self.assertEqual(self.task().is_suspected, is_suspected)
+
+
+class DatabaseAttemptTests(AttemptTests):
     kind = ShopInTable
 
 
