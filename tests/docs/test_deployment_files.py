@@ -85,6 +85,7 @@ code=$1 after=$2 is_stuck=$3 release=$4
         pytest.param(0, 9, True, {"failure": "bug"}, (1, "apply", "undo"), id="failed"),
         pytest.param(0, 9, False, {"failure": "bug"}, (1, "apply", "undo"), id="failed but ready"),
         pytest.param(9, 9, True, {"failure": "bug"}, (1, "apply"), id="failed fix"),
+        pytest.param(0, 9, False, {"failure": "bug", "migrated": ("rename",)}, (1, "apply"), id="migrated"),
         pytest.param(0, 9, True, {"failure": "bug", "lacks": ("rename",)}, (1, "apply"), id="another has migrated"),
     ],
 )
