@@ -66,8 +66,9 @@ def draw(seed: int) -> Plan:
             starts.append((middle, rollout := Rollout.draw(random)))
             middle += rollout.downtime
         for kind in (each for each in occasional if random.random() < 0.6):
-            # Activities meet only if they start close to each other.
-            start = middle + random.choice((-1, 1)) * spread(random, 0.1, 40)
+            # Activities meet only if they start close to each other. A takeover is over in half a second.
+            distance = spread(random, 0.3, 40)
+            start = middle + (random.uniform(0, 0.3) if random.random() < 0.4 else random.choice((-distance, distance)))
             starts.append((round(max(0, start), 2), kind.draw(random)))
         idle = 3700 if random.random() < 0.005 else spread(random, 0.1, 150)  # an hour ends sessions
         episodes.append(Episode([Step(*each, random.getrandbits(16)) for each in starts], idle))

@@ -52,12 +52,10 @@ class Caller:
         self.cluster, self.random, self.is_wanted = cluster, random, is_wanted
         self._client = cluster.client()
 
-    def followers(self) -> list[int]:
-        return [each for each in self.cluster.processes if each != self.cluster.leader_id]
-
     def choose(self, route: str = "") -> int:
         """Return who calls on a route, by default on any."""
-        callers = {"leader": [self.cluster.leader_id], "follower": self.followers(), "client": [CLIENT]}
+        followers = [each for each in self.cluster.processes if each != self.cluster.leader_id]
+        callers = {"leader": [self.cluster.leader_id], "follower": followers, "client": [CLIENT]}
         return self.random.choice(callers[route or self.random.choice(ROUTES)])
 
     def program(self, at: int) -> tuple[zc.Calls[Any, Any], Callable[[], bool]] | None:
@@ -117,7 +115,7 @@ class Steady(NamedTuple):
 
 
 class Bursts(NamedTuple):
-    """Programs make many calls at once, and wait for all of them. On the route of a follower, every follower does."""
+    """Programs make many calls at once, and wait for all of them. On the route ``members``, that of each does."""
 
     route: str
     method: str
@@ -130,11 +128,12 @@ class Bursts(NamedTuple):
     def draw(cls, random: Random) -> Self:
         size = round(max(spread(random, 1, 1000), spread(random, 1, 1000)))
         rounds = random.choice((1, min(100, _MOST_CALLS // 2 // size)))
-        route, method = random.choice((*ROUTES, "follower")), random.choice(("deposit", "deposit", "balance"))
-        return cls(route, method, size, rounds, spread(random, 0.0003, 0.01), _timeout(random))
+        route = random.choice(ROUTES if rounds == 1 else ("members", "members", "members", "client"))
+        method = "deposit" if random.random() < 0.8 else "balance"
+        return cls(route, method, size, rounds, spread(random, 0.0001, 0.005), _timeout(random))
 
     async def run(self, caller: Caller) -> None:
-        callers = caller.followers() if self.route == "follower" else [caller.choose(self.route)]
+        callers = caller.cluster.processes if self.route == "members" else [caller.choose(self.route)]
         await gatherResults([Deferred.fromCoroutine(self._loop(caller, at)) for at in callers])
 
     async def _loop(self, caller: Caller, at: int) -> None:

@@ -58,7 +58,7 @@ class SameBatchTests(ClassTestCase):
         return self.execute([ForwardedProposal(settings, EntryKind.SESSION, 0, 0, 9000, False)])[0].index
 
     def call(self, session: int, sequence: int, ending: str = "result") -> ForwardedProposal:
-        payload = zc.Application(Till).types.encode_request(Till.take(ending))
+        payload = self.cluster.application.types.encode_request(Till.take(ending))
         previous = None if session == self.windowed else 0
         return ForwardedProposal(payload, EntryKind.COMMAND, session, sequence, 9000, False, previous)
 
