@@ -1,14 +1,14 @@
-"""The models of pydantic. It is no dependency, and is never imported: where there is a model, that has happened."""
+"""The models of pydantic. It is no dependency, and is imported only for a parameter that has a constraint."""
 
 from __future__ import annotations
 
 import datetime as dt
 import sys
 from collections.abc import Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 
-from .plain import CONTAINERS, Problem
+from .plain import CONTAINERS, Problem, shown
 
 _CHECKED_TYPES: Final[dict[str, type]] = {
     "EmailStr": str,
@@ -26,6 +26,11 @@ def _base_model() -> Any:
 def is_model(kind: Any) -> bool:
     """Return whether ``kind`` is a subclass of ``BaseModel``, and not of that of pydantic 1."""
     return isinstance(kind, type) and _base_model() in kind.__mro__[1:] and hasattr(kind, "model_fields")
+
+
+def is_field_info(value: object) -> bool:
+    """Return whether a value is a result of ``pydantic.Field``."""
+    return isinstance(value, getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ()))
 
 
 def type_of_values(kind: Any) -> Any:
@@ -125,14 +130,30 @@ def input_name(kind: Any, name: str) -> str | None:
     return names[0] if names else name if kind.model_config.get("validate_by_name") else None
 
 
-def validated(kind: Any, inputs: dict[str, Any], path_of: Callable[[Sequence[Any]], str]) -> Any:
-    """Return a new model, for which its validators have run.
+def validator_of(annotation: Callable[[Callable[[type], Any]], Any]) -> Callable[[Any], Any]:
+    """Return a function that validates a value as a field of a model would, or raises ``Problem``.
+
+    :param annotation: returns the type, given a function that returns the annotation for any instance of a class.
+    :raises TypeError: if pydantic is not installed, or refuses the type.
+    """
+    try:
+        from pydantic import InstanceOf, TypeAdapter
+
+        instance_of: Any = InstanceOf
+        adapter = TypeAdapter(annotation(lambda kind: instance_of[kind]))
+    except Exception as error:  # pydantic has several classes of errors for a type
+        raise TypeError(str(error)) from error
+    return partial(validated, adapter.validate_python, path_of=lambda at: "".join(f"[{shown(each)}]" for each in at))
+
+
+def validated(validate: Callable[[Any], Any], inputs: Any, path_of: Callable[[Sequence[Any]], str]) -> Any:
+    """Return the result of a function of pydantic that runs validators.
 
     :param path_of: returns the path for the location of an error.
     :raises Problem: if they refuse it.
     """
     try:
-        return kind.model_validate(inputs)
+        return validate(inputs)
     except sys.modules["pydantic_core"].ValidationError as error:
         first = error.errors()[0]
         raise Problem(first["msg"]).inside(path_of(first["loc"])) from error

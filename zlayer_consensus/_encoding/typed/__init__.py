@@ -20,6 +20,7 @@ from ...errors import ConversionError
 from .. import cbor
 from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
 from ..shapes import Shape
+from ._constraints import constraint_of
 from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of, without_aliases
 from ._equality import equality_key
 from ._forms import (
@@ -61,6 +62,7 @@ __all__ = [
     "TypedCodec",
     "Union",
     "codec_for",
+    "constraint_of",
     "declared_name",
     "equality_key",
     "field_names",

@@ -95,7 +95,8 @@ def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
         if (alias := input_name(form.kind, name)) is None:
             raise Problem("its alias is a path, so JSON can give it only with validate_by_name").inside(f".{name}")
         inputs[alias] = item
-    return inputs if models is _Models.INPUT else validated(form.kind, inputs, partial(_path, form))
+    model: Any = form.kind
+    return inputs if models is _Models.INPUT else validated(model.model_validate, inputs, partial(_path, form))
 
 
 def _path(form: Form, location: Sequence[Any]) -> str:

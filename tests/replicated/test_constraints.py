@@ -1,0 +1,148 @@
+"""Parameters whose annotations have constraints."""
+
+import copy
+import json
+import sys
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
+
+import msgspec
+import pytest
+from annotated_types import Interval, Timezone
+from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
+
+import zlayer_consensus as zc
+from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.testing import Cluster
+
+T = TypeVar("T")
+Cents = NewType("Cents", PositiveInt)
+
+
+def taking(kind: Any) -> Any:
+    """Return a class that records the ``repr`` of an argument of some type."""
+
+    def put(self: Any, value: Any) -> None:
+        self.seen.append(repr(value))
+
+    def later(self: Any, value: Any) -> None:
+        self.timers.set(self.__class__.put(value), after=60)
+
+    put.__annotations__["value"] = kind
+    fields: Any = [("seen", list[str], field(default_factory=list))]
+    methods = {"put": zc.command(put), "later": zc.command(later)}
+    return make_dataclass("App", fields, bases=(zc.Replicated,), namespace=methods)
+
+
+def from_json(app: Any, value: object) -> Any:
+    plain = json.loads(msgspec.json.encode(value))
+    return zc.Application(app).types.client_command_codec.from_json({"put": {"value": plain}})
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "bad"),
+    [
+        (PositiveInt, 5, -5),
+        (Cents, 5, -5),
+        (PositiveInt | None, None, 0),
+        (Annotated[str, Field(max_length=3)], "abc", "abcd"),
+        (Annotated[str, StringConstraints(pattern="^a")], "a", "b"),
+        (Annotated[int, Interval(ge=1, le=2)], 2, 3),
+        (Annotated[int, msgspec.Meta(gt=0)], 1, 0),
+        (dict[Literal["a"], tuple[PositiveInt, ...]], {"a": (1,)}, {"a": (1, 0)}),
+        (AwareDatetime, datetime(2027, 1, 1, tzinfo=UTC), datetime(2027, 1, 1)),
+    ],
+)
+def test_constraint_is_enforced_where_a_call_is_made_or_arrives_in_json(kind: Any, good: object, bad: object) -> None:
+    app = taking(kind)
+    for make in (app.put, lambda value: from_json(app, value)):
+        assert make(good).arguments == {"value": good}
+        with pytest.raises(ConversionError, match="the argument value"):
+            make(bad)
+
+
+def test_validator_runs_once_on_the_way_through_a_copy_a_client_and_a_timer() -> None:
+    app = taking(Annotated[str, AfterValidator(lambda text: f"{text}!")])
+    with Cluster(app, 1) as cluster:
+        cluster.client().propose(copy.deepcopy(app.put("a")))
+        cluster.propose(from_json(app, "b"))
+        cluster.propose(app.later("c"))
+        cluster.skip(61)
+        assert cluster.read_state(lambda state: list(state.seen)) == ["'a!'", "'b!'", "'c!'"]
+
+
+class Price(BaseModel):
+    cents: int
+
+    @model_validator(mode="after")
+    def from_euros(self) -> Self:
+        self.cents *= 100
+        return self
+
+
+def test_model_in_a_constrained_list_is_not_validated_again() -> None:
+    app = taking(Annotated[list[Price], Field(max_length=1)])
+    for call in (app.put([Price(cents=1)]), from_json(app, [{"cents": 1}])):
+        assert call.arguments["value"][0].cents == 100
+
+
+def test_stricter_release_runs_old_timers() -> None:
+    with Cluster(before := taking(int), 1) as cluster:
+        cluster.propose(before.later(-5))
+        cluster.restart(1, taking(PositiveInt))
+        cluster.wait_for_leader()
+        cluster.skip(61)
+        assert cluster.read_state(lambda state: list(state.seen)) == ["-5"]
+
+
+@dataclass
+class Queue(zc.Replicated, Generic[T]):
+    @zc.query
+    def has(self, item: T) -> bool:
+        return False
+
+    @zc.command
+    def send(self, item: Any) -> None:
+        self._send.enqueue(item)
+
+    @zc.task
+    @staticmethod
+    def _send(item: T) -> None:
+        pass
+
+
+class Amounts(Queue[PositiveInt]):
+    pass
+
+
+def test_constraint_that_a_subclass_gives_to_a_type_variable_holds_for_queries_and_tasks() -> None:
+    with pytest.raises(ConversionError, match="greater than 0"):
+        Amounts.has(0)
+    with Cluster(Amounts, 1) as cluster, pytest.raises(zc.CallFailed, match="greater than 0"):
+        cluster.propose(Amounts.send(0))
+
+
+def test_note_that_is_no_constraint_converts_nothing() -> None:
+    app = taking(Annotated[int, "cents", Field(description="cents"), msgspec.Meta(description="cents")])
+    assert app.put("5").arguments == {"value": "5"}
+
+
+@pytest.mark.parametrize("kind", [Annotated[datetime, Timezone(UTC)], Annotated[str, msgspec.Meta(gt=0)]])
+def test_constraint_that_cannot_be_enforced_is_refused(kind: Any) -> None:
+    with pytest.raises(TypeError, match="put has a constraint on value that cannot be enforced"):
+        zc.Application(taking(kind))
+
+
+def test_constraint_is_refused_if_it_needs_pydantic_and_that_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "pydantic", None)
+    with pytest.raises(TypeError, match=r"cannot be enforced.*pydantic"):
+        zc.Application(taking(Annotated[int, Interval(ge=1)]))
+
+
+def test_field_as_a_default_is_refused() -> None:
+    def withdraw(self: Any, cents: int = Field(gt=0)) -> None:
+        pass
+
+    with pytest.raises(TypeError, match=r"write cents: Annotated\[TYPE, Field"):
+        zc.command(withdraw)
