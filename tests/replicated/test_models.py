@@ -14,6 +14,8 @@ from importlib import import_module
 from typing import Annotated, Any, Generic, TypeVar
 from uuid import UUID, uuid4
 
+import attrs
+import pydantic.dataclasses
 import pytest
 from pydantic import (
     AfterValidator,
@@ -35,7 +37,7 @@ from pydantic.alias_generators import to_camel
 import zlayer_consensus as zc
 from zlayer_consensus._encoding.typed import codec_for
 from zlayer_consensus.errors import CallFailed, ConversionError
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.sqlite import ReplicatedDatabase, Rows
 from zlayer_consensus.testing import Cluster
 
 T = TypeVar("T")
@@ -394,3 +396,30 @@ def test_model_of_pydantic_1_is_still_converted_by_hooks(monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "pydantic.main", old := import_module("pydantic.v1.main"))
     model = old.create_model("Old")
     assert forgetting(model).encode(model()) == b"\x00"
+
+
+class Mail(BaseModel):
+    from_: str = Field("nobody", alias="from")
+
+
+@pydantic.dataclasses.dataclass
+class Letter:
+    from_: str = Field("nobody", alias="from")
+
+
+@attrs.define
+class Card:
+    from_: str = attrs.field(default="nobody", alias="sender")
+
+
+@pytest.mark.parametrize(("kind", "alias"), [(Mail, "from"), (Letter, "from"), (Card, "sender")])
+def test_field_gets_the_column_of_its_alias_unless_one_has_its_name(kind: Any, alias: str) -> None:
+    assert next(Rows([("anna",)], lambda: [alias]).into(kind)).from_ == "anna"
+    assert next(Rows([("anna", "bert")], lambda: [alias, "from_"]).into(kind)).from_ == "bert"
+
+
+def test_generated_alias_or_one_of_several_finds_its_column_and_a_path_is_refused() -> None:
+    [row] = Rows([(1, 7)], lambda: ["isPaid", "vat"]).into(Camel)
+    assert (row.is_paid, row.tax_rate) == (True, 7)
+    with pytest.raises(sqlite3.ProgrammingError, match="select the value AS first_name"):
+        Rows([("[]",)], lambda: ["names"]).into(Camel)

@@ -130,6 +130,15 @@ def input_name(kind: Any, name: str) -> str | None:
     return names[0] if names else name if kind.model_config.get("validate_by_name") else None
 
 
+def aliases_of(kind: Any) -> dict[str, list[list[Any]]]:
+    """Return the aliases of the fields of a model or a dataclass of pydantic. Each is a path, usually of one name."""
+    found = {}
+    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+        if (alias := field.validation_alias) is not None:
+            found[name] = [getattr(each, "path", [each]) for each in getattr(alias, "choices", [alias])]
+    return found
+
+
 def validator_of(annotation: Callable[[Callable[[type], Any]], Any]) -> Callable[[Any], Any]:
     """Return a function that validates a value as a field of a model would, or raises ``Problem``.
 

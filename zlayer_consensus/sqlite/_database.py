@@ -17,11 +17,12 @@ from string import ascii_lowercase, ascii_uppercase
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, cast
 from uuid import UUID
 
+import attrs
 import msgspec
 from typing_extensions import TypeVar
 
 from .._encoding.annotations import hints_of_fields
-from .._encoding.models import constructor_of, fields_of_model, is_model
+from .._encoding.models import aliases_of, constructor_of, fields_of_model, is_model
 from .._encoding.times import TIMES, standard_time
 from .._encoding.typed import without_aliases
 from .._util.functions import check_function
@@ -240,21 +241,39 @@ class Rows(Iterator[_Row], Generic[_Row]):
 
         A dataclass, an attrs class, a named tuple or a model of pydantic gets each column that has the name of a field,
         converted to the field's type. That turns text back into a ``Decimal``, ``UUID``, date, time or enum, seconds
-        into a ``timedelta``, and 0 and 1 into ``bool``. The validators of a model do not run.
+        into a ``timedelta``, and 0 and 1 into ``bool``. The validators of a model do not run. A field without a
+        column of its own name gets that of its alias.
 
         :raises sqlite3.ProgrammingError: if two columns have the same name, or when a row that does not fit is fetched.
         """
         if repeated := [name for name, count in Counter(self.columns).items() if count > 1]:
             advice = "select only the columns that you need, or rename them with AS"
             raise sqlite3.ProgrammingError(f"more than one column is called {', '.join(repeated)}: {advice}")
+        aliased = _aliased_columns(kind, self.columns)
 
         def convert(row: Any) -> _T:
+            values = dict(zip(self.columns, row, strict=True))
+            for name, column in aliased.items():
+                values[name] = values[column]
             try:
-                return _converted(dict(zip(self.columns, row, strict=True)), kind)
+                return _converted(values, kind)
             except msgspec.ValidationError as error:
                 raise sqlite3.ProgrammingError(f"a row does not fit {kind.__name__}: {error}") from None
 
         return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
+
+
+def _aliased_columns(kind: type, columns: list[str]) -> dict[str, str]:
+    """Return the column of each field that only its alias finds. Such a field must not get its default instead."""
+    aliases = {each.name: [[each.alias]] for each in attrs.fields(kind)} if attrs.has(kind) else aliases_of(kind)
+    found = {}
+    for name, paths in aliases.items():
+        if name not in columns and (path := next((each for each in paths if each[0] in columns), None)):
+            if len(path) > 1:
+                rule = f"its alias is a path into the column {path[0]}; select the value AS {name}"
+                raise sqlite3.ProgrammingError(f"no column fits {kind.__name__}.{name}: {rule}")
+            found[name] = path[0]
+    return found
 
 
 def _converted(row: dict[str, Any], kind: type[_T]) -> _T:
