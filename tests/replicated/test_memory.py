@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +12,11 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
+from zlayer_consensus._access.rights import ANYBODY
+from zlayer_consensus._http import ApiError
+from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
+from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
+from zlayer_consensus.daemon._api._web._errors import _native
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -41,6 +47,7 @@ class Methods(zc.Replicated):
 class Fields(Methods):
     blobs: dict[int, str] = field(default_factory=dict)
     texts: list[str] = field(default_factory=list)
+    pairs: set[tuple[int, str]] = field(default_factory=set)
     one: Any = None
 
 
@@ -66,6 +73,13 @@ def little_memory(megabytes: int = 150) -> Iterator[None]:
         (Fields, "self.texts += [TEXT] * MANY"),
         (Fields, "self.one = [TEXT] * MANY"),
         (Fields, "r = [TEXT] * MANY"),
+        (Fields, "r = [[0] * 5000] * 5000"),
+        (Fields, "r = [1 << 4_000_000] * MANY"),
+        (Fields, "r = {(user, TEXT) for user in range(MANY)}"),
+        (Fields, "self.one = {(user, TEXT) for user in range(MANY)}"),
+        (Fields, "self.pairs = {(user, TEXT) for user in range(MANY)}"),
+        (Fields, "for user in range(MANY): self.pairs.add((user, TEXT))"),
+        (Fields, "self._mail.enqueue({(user, TEXT) for user in range(MANY)})"),
         (Fields, "self._mail.enqueue([TEXT] * MANY)"),
         (Fields, "for _ in range(MANY):\n  with suppress(Exception): self._mail.enqueue(TEXT)"),
         (Tables, "for user in range(MANY): self.timers.set(Methods.do(f'{user}{TEXT}'[:500_000]), after=9)"),
@@ -78,15 +92,64 @@ def test_command_that_repeats_a_large_text_fails_early(kind: Any, script: str) -
 
 
 @pytest.mark.parametrize("kind", [Fields, Tables])
-def test_query_that_repeats_a_large_text_fails_early(kind: Any) -> None:
+@pytest.mark.parametrize("script", ["r = [TEXT] * MANY", "r = {(user, TEXT) for user in range(MANY)}"])
+def test_query_that_repeats_a_large_text_fails_early(kind: Any, script: str) -> None:
     with Cluster(kind, 1) as cluster, little_memory(), pytest.raises(zc.CallFailed, match=r"more than [\d,]+ bytes"):
-        cluster.client().query(Methods.ask("r = [TEXT] * MANY"))
+        cluster.client().query(Methods.ask(script))
 
 
 def test_refusal_that_repeats_a_large_text_loses_its_details() -> None:
     with Cluster(Fields, 1) as cluster, little_memory(), pytest.raises(zc.DomainError) as raised:
         cluster.propose(Methods.do("raise zc.DomainError('refused', 'why', {'texts': [TEXT] * MANY})"))
     assert (raised.value.message, raised.value.details) == ("why", {})
+
+
+@pytest.mark.parametrize("result", ["[chr(1) * 10**6] * 20", "chr(1) * 20 * 10**6", "{(chr(1) * 20 * 10**6,): 0}"])
+def test_result_that_is_too_large_in_json_is_refused_before_that_is_made(result: str) -> None:
+    application, call = zc.Application(Fields), json.dumps({"ask": {"script": f"r = {result}"}}).encode()
+    with Cluster(application, 1) as cluster:
+        calls = JsonCalls(cluster.node(), ApplicationCalls(cluster.node(), application), application.types, 5)
+        with little_memory(120), pytest.raises(zc.ConversionError, match=r"JSON: it takes more than [\d,]+ bytes"):
+            cluster.wait(calls.query(ANYBODY, call, timeout=5))
+
+
+def test_refusal_that_is_too_large_in_json_is_shortened() -> None:
+    refusal = ApiError(409, "refused", "why", texts=[chr(1) * 10**6] * 20)
+    refusal.kind = "domain"
+    with little_memory(5):
+        sent = json.loads(_native(refusal).body)
+    assert (sent["code"], sent["message"][:13], sent["attributes"]) == ("refused", "why (the rest", {})
+
+
+class Refused(zc.DomainError):
+    pass
+
+
+@dataclass
+class Rejected(zc.DomainError):
+    texts: Any
+
+
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        "Refused([TEXT] * MANY)",
+        "Rejected([TEXT] * MANY)",
+        "Rejected(Rejected([[TEXT] * 5000] * 5000))",
+        "zc.DomainError('refused', [TEXT] * MANY)",
+    ],
+)
+def test_refusal_that_holds_a_large_list_does_not_make_a_text_of_it(refusal: str) -> None:
+    with Cluster(Fields, 1) as cluster, little_memory(), pytest.raises(zc.DomainError, match="too large to be shown"):
+        cluster.propose(Methods.do(f"raise {refusal}"))
+
+
+def test_set_with_large_tuples_can_be_assigned_with_a_small_change() -> None:
+    member = Member(Fields)
+    for first in (0, 6):
+        member.call(Methods.do(f"self.pairs.update((user, TEXT) for user in range({first}, {first + 6}))"))
+    member.call(Methods.do("self.pairs = {*self.pairs, (0, '')}"))
+    assert member.changes() == ["pairs.add((0, ''))"]
 
 
 def test_large_field_can_be_assigned_with_a_small_change_and_overwriting_it_fails_early() -> None:

@@ -10,6 +10,7 @@ from uuid import UUID
 
 import msgspec
 
+from .._sizes import bounded_str, size_of
 from ..errors import ConversionError, DomainError
 from .annotations import hints_of_fields
 from .calls import MAX_RESPONSE_BYTES
@@ -19,6 +20,8 @@ from .typed import field_names, is_class_type
 
 REFUSAL: Final = PlainCodec("refusal", keep_order=True, max_items=FEW_ITEMS, max_size=MAX_RESPONSE_BYTES // LONG)
 """Its item limit is lower than that for errors forwarded by a leader, which add a few values."""
+_MAX_OBJECT_BYTES: Final = 4 << 20
+"""The limit for a detail that is no plain value. Its conversion copies each list as often as it is referred to."""
 _KEPT: Final = (bytes, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
 
 
@@ -71,13 +74,13 @@ def _fields_of(kind: type) -> list[str]:
 
 
 def _text(value: object) -> str:
-    text = str.__str__(value) if isinstance(value, str) else str(value)  # a member of a string enum is its value
+    text = str.__str__(value) if isinstance(value, str) else bounded_str(value)  # a string enum gives its value
     return text.encode(errors="backslashreplace").decode()
 
 
 def _shown(value: object) -> str:
     try:
-        return str(value)[:200]
+        return bounded_str(value)[:200]
     except Exception:  # also an integer with too many digits
         return type(value).__name__
 
@@ -86,6 +89,8 @@ def _plain(value: Any) -> Any:
     """Return a plain value as it is, an enum as its value, an object as a dict, and otherwise what is wrong."""
     with suppress(ConversionError):
         return REFUSAL.copy(value)
+    if size_of(value, _MAX_OBJECT_BYTES) > _MAX_OBJECT_BYTES:
+        return "(it cannot be sent: it is too large)"
     try:
         return REFUSAL.copy(msgspec.to_builtins(value, builtin_types=_KEPT))
     except ConversionError as error:

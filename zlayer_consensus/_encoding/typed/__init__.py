@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 from ...errors import ConversionError
 from .. import cbor
-from ..plain import CBOR_DEPTH, MAX_DEPTH, PlainCodec, Problem, Walk, dumps
+from ..plain import CBOR_DEPTH, LONG, MAX_DEPTH, PlainCodec, Problem, TooLarge, Walk
 from ..shapes import Shape
 from ._constraints import constraint_of
 from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of, without_aliases
@@ -40,7 +40,7 @@ from ._forms import (
     shape_of,
     type_name,
 )
-from ._json import from_json, key_from_json, plain_to_json, to_json
+from ._json import from_json, has_long_json, key_from_json, plain_to_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
@@ -67,6 +67,7 @@ __all__ = [
     "equality_key",
     "field_names",
     "form_of",
+    "has_long_json",
     "has_shape",
     "is_class_type",
     "key_from_json",
@@ -209,6 +210,7 @@ class TypedCodec(_WithForm):
         max_bytes: float = inf,
     ) -> None:
         self._max_bytes = max_bytes
+        self._max_size = (max_items or inf) + max_bytes / LONG
         self._name = declared_name(kind)
         self._what = what
         self._max_items = max_items
@@ -218,7 +220,7 @@ class TypedCodec(_WithForm):
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""
-        walk = Walk(max_depth=self._max_depth)
+        walk = Walk(self._max_size, self._max_depth, max_bytes=self._max_bytes)
         data = self._dumps(self._write(value, walk), walk)
         if walk.needs_round_trip:
             self._check_round_trip(value, data)
@@ -226,7 +228,7 @@ class TypedCodec(_WithForm):
 
     def copy(self, value: Any) -> Any:
         """See :meth:`Codec.copy`."""
-        walk = Walk(max_depth=self._max_depth)
+        walk = Walk(self._max_size, self._max_depth, max_bytes=self._max_bytes)
         wire = self._write(value, walk)
         if walk.needs_round_trip:
             return self._check_round_trip(value, self._dumps(wire, walk))
@@ -252,10 +254,15 @@ class TypedCodec(_WithForm):
             return self.form.write(value, 0, walk)
         except Problem as problem:
             raise self._error(problem.at(self._what)) from problem.__cause__
+        except cbor.CborError as error:
+            raise self._error(str(error)) from None
+        except TooLarge:
+            limits = f"there are more than {self._max_items} items, or more than {self._max_bytes:,} bytes"
+            raise self._error(limits) from None
 
     def _dumps(self, wire: Any, walk: Walk) -> bytes:
         try:
-            data = dumps(wire) if self._max_bytes == inf else walk.dumps(wire, self._max_bytes)
+            data = walk.dumps(wire)
             if self._max_items is not None and len(data) > self._max_items:
                 cbor.check_count(data, self._max_items)
         except cbor.CborError as error:

@@ -15,6 +15,7 @@ from uuid import UUID
 
 import msgspec
 
+from ..._sizes import size_of
 from ..json import EXACT_NUMBERS, WrittenFloat
 from ..models import input_name, validated
 from ..plain import CONTAINERS, MAPPINGS, Problem, StandIn, Walk, check_number, make_container, real, shown
@@ -24,6 +25,7 @@ _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
 """Types that JSON lacks, in the order in which they are tried. Times are in ISO 8601, and bytes in base64."""
 _NOT_FINITE = ("Infinity", "-Infinity", "NaN")
 """The floats for which JSON has no number. They are text, as in the JSON of Protocol Buffers."""
+_SLICE = 1 << 16
 _TOO_MANY_DIGITS = 10**4300
 """From here on, Python neither writes nor reads an integer in decimal."""
 
@@ -192,6 +194,17 @@ def _scalar(value: Any) -> Any:
     if isinstance(value, int) and abs(value) >= _TOO_MANY_DIGITS:
         return hex(value)
     return msgspec.to_builtins(value, enc_hook=str)
+
+
+def has_long_json(value: Any, limit: int) -> bool:
+    """Return whether the texts and bytes in a value take more than so many bytes in JSON, without making that."""
+    return size_of(value, limit, _text_size) > limit
+
+
+def _text_size(value: object) -> int:
+    if type(value) is str:  # a control character takes six bytes
+        return sum(len(msgspec.json.encode(value[at : at + _SLICE])) for at in range(0, len(value), _SLICE))
+    return len(value) * 4 // 3 if type(value) is bytes else 0
 
 
 def plain_to_json(value: Any) -> Any:

@@ -13,7 +13,7 @@ import attrs
 
 from ..._encoding.cbor import CborError
 from ..._encoding.models import compares_fields, is_model, why_invalid
-from ..._encoding.plain import CONTAINERS, MAPPINGS, Problem, Walk, dumps, safe_repr, shown
+from ..._encoding.plain import CONTAINERS, MAPPINGS, Problem, TooLarge, Walk, dumps, safe_repr, shown
 from ..._encoding.shapes import Shape
 from ..._encoding.times import TIMES
 from ..._encoding.typed import (
@@ -31,6 +31,7 @@ from ..._encoding.typed import (
     key_from_json,
 )
 from ..._encoding.typed.compare import compare
+from ..._sizes import size_of
 from ...errors import ConversionError
 from ...node import MAX_ENTRY_BYTES, ChangesTooLarge
 from ._changes import key_text
@@ -42,6 +43,8 @@ Copier: TypeAlias = Callable[[Any], Any]
 
 WHOLE: Final[Any] = object()
 """In place of a key, for a value that is no item of a collection."""
+_SMALL_KEY: Final = 8
+"""A key up to this size of its walk takes at most a few KiB."""
 _DEPTH: Final = 2
 """An item is in a collection, which is in the instance."""
 
@@ -275,11 +278,12 @@ class FieldCodec:
 
     def encode(self, value: Any, key: Any) -> bytes:
         """Encode an item, or the value of the field."""
+        walk = Walk(self.room + MAX_ENTRY_BYTES, max_bytes=self.room)  # it also counts defaults, which take no bytes
         try:
-            data = (walk := Walk()).dumps(_write(self._item, value, walk), self.room)
+            data = walk.dumps(_write(self._item, value, walk))
         except Problem as problem:
             raise self.error(problem, key) from problem.__cause__
-        except CborError:
+        except (CborError, TooLarge):
             raise too_large(self.name) from None
         self.room -= len(data)
         if self.room < 0:
@@ -308,16 +312,21 @@ class FieldCodec:
         """
         return to_key(self._key.write(key, _DEPTH, Walk()))
 
-    def encode_key(self, key: Any) -> Any:
-        """Return the key of a table for a new key of the application."""
+    def encode_key(self, key: Any, old: Stored | None = None) -> Any:
+        """Return the key of a table for a key of the application. It is new, unless the table ``old`` has it."""
         key = self.standard_key(key)
         try:
-            wire = _write(self._key, key, Walk())
+            wire = _write(self._key, key, walk := Walk())
             if wire is not key and (to_key(wire) != to_key(wire) or self._key.read(wire) != key):
                 raise Problem(f"{shown(key)} does not equal its copy, so it could never be found again")
         except Problem as problem:
             raise self.error(problem.inside(", in a key"), WHOLE) from problem.__cause__
-        return to_key(wire)
+        stored = to_key(wire)
+        if walk.size > _SMALL_KEY and not (isinstance(old, dict) and stored in old):  # tuples can share one large text
+            self.room -= size_of(stored, self.room, lambda each: len(each) if type(each) in (str, bytes) else 0)
+            if self.room < 0:
+                raise too_large(self.name)
+        return stored
 
     def key_from_json(self, text: str) -> Any:
         """Return the key of a table for its text in an object of JSON."""
@@ -334,9 +343,9 @@ class FieldCodec:
             raise self.error(Problem(f"expected {self.kind.__name__}, got {type(value).__qualname__}"), WHOLE)
         collection: Any = value
         if self.kind in MAPPINGS:
-            return {self.encode_key(key): self.encode(item, key) for key, item in collection.items()}
+            return {self.encode_key(key, old): self.encode(item, key) for key, item in collection.items()}
         if self.kind is set:
-            keys = set(map(self.encode_key, collection))
+            keys = {self.encode_key(key, old) for key in collection}
             kept = {key: b"" for key in old if key in keys} if keys and isinstance(old, dict) else {}
             # Sorted, so that the changes do not depend on the hash seed.
             return kept | dict.fromkeys(sorted(keys.difference(kept), key=key_text), b"")

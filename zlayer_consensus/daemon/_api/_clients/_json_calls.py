@@ -9,8 +9,10 @@ from typing import Any, Final
 import msgspec
 
 from ...._access.rights import Principal, Right
+from ...._encoding.calls import MAX_REPLY_BYTES
 from ...._encoding.json import EXACT_NUMBERS
 from ...._encoding.raft_types import RaftTypes
+from ...._encoding.typed import has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ...._read_sets import LiveResult
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
@@ -19,6 +21,8 @@ from ._application import FEW_VALUES, ApplicationCalls, has_many_values, need
 
 _MAX_VALUES: Final = 1 << 14
 """That many are parsed in the event loop."""
+_FEW_BYTES: Final = 256 << 10
+"""A result of this size is converted in the event loop, even if JSON makes six times as much of it."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 
@@ -125,9 +129,13 @@ class JsonCalls:
 
     async def _as_json(self, codec: Any, data: bytes) -> bytes:
         def convert() -> bytes:
-            return msgspec.json.encode(codec.to_json(codec.decode(data)))
+            result = codec.decode(data)
+            if len(data) > _FEW_BYTES and has_long_json(result, MAX_REPLY_BYTES):
+                problem = f"it takes more than {MAX_REPLY_BYTES:,} bytes; ask for less, or use a client in Python"
+                raise ConversionError("result", "JSON", problem)
+            return msgspec.json.encode(codec.to_json(result))
 
-        is_large = has_many_values(data)
+        is_large = len(data) > _FEW_BYTES or has_many_values(data)
         return await self._node.serving.convert(convert, len(data), self._timeout) if is_large else convert()
 
 

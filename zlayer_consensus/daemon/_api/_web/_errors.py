@@ -14,7 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from .... import errors
-from ...._encoding.typed import plain_to_json
+from ...._encoding.typed import has_long_json, plain_to_json
 from ...._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
 from ....node import ConsensusNode
 
@@ -23,6 +23,8 @@ _log = Logger()
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
 HIDDEN: Final = "only a client that may read sees the reason"
+_MAX_REFUSAL_BYTES, _SHOWN = 4 << 20, 200
+"""A refusal becomes JSON in the event loop. Of a larger one, only so many characters are sent."""
 
 
 class ErrorResponses:
@@ -164,6 +166,9 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
 
 def _native(error: ApiError) -> HttpResponse:
     value = {"code": error.code, "message": error.message, "attributes": error.attributes}
-    if error.kind:  # the details of an application can be any plain values
+    if error.kind and has_long_json(value, _MAX_REFUSAL_BYTES):
+        message = f"{error.message[:_SHOWN]} (the rest of this refusal is too large for JSON)"
+        value = {"code": error.code[:_SHOWN], "message": message, "attributes": {}, "kind": error.kind}
+    elif error.kind:  # the details of an application can be any plain values
         value |= {"kind": error.kind, "attributes": plain_to_json(error.attributes)}
     return HttpResponse(error.status, error.header_lines, to_json(value))

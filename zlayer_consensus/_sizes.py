@@ -1,0 +1,55 @@
+"""Measures values of the application before something is made of them that may be far larger, such as their text."""
+
+from __future__ import annotations
+
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import Any, Final
+
+_MAX_SHOWN_BYTES: Final = 1 << 20
+"""Measuring a value of this size takes up to 20 ms."""
+_SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+
+
+def _memory_of(value: object) -> int:
+    tables = (getattr(value, name, None) for name in ("__dict__", "__pydantic_fields_set__"))
+    return sys.getsizeof(value) + (0 if type(value) in _SCALARS else sum(sys.getsizeof(each) for each in tables))
+
+
+def size_of(value: object, limit: float, measure: Callable[[Any], int] = _memory_of) -> int:
+    """Return the size of a value with its items and fields. An object counts each time that it is referred to.
+
+    :param limit: once the size is above this, it is returned.
+    :param measure: returns the size of an object without its parts; by default its bytes in memory.
+    """
+    size, path = 0, {0: iter([value])}  # by id, since a value may contain itself
+    while path:
+        for each in next(reversed(path.values())):
+            if (size := size + measure(each)) > limit:
+                return size
+            if type(each) not in _SCALARS and id(each) not in path:
+                path[id(each)] = iter(_parts_of(each))
+                break
+        else:
+            path.popitem()
+    return size
+
+
+def _parts_of(value: Any) -> Iterable[object]:
+    kind = type(value)
+    if issubclass(kind, dict):
+        return chain(value, value.values())
+    if issubclass(kind, list | tuple | set | frozenset | deque):
+        return chain(value)
+    names = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "__pydantic_fields__", None)
+    names = names or [each.name for each in getattr(kind, "__attrs_attrs__", ())]
+    return (getattr(value, name, None) for name in names or (["args"] if isinstance(value, BaseException) else []))
+
+
+def bounded_str(value: object) -> str:
+    """Return ``str(value)``, unless that could fill the memory, as for a list that repeats one large text."""
+    if isinstance(value, str) or size_of(value, _MAX_SHOWN_BYTES) <= _MAX_SHOWN_BYTES:
+        return str(value)
+    return f"(a {type(value).__name__} that is too large to be shown)"
