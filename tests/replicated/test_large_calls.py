@@ -8,9 +8,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from math import inf
-from typing import Any
+from typing import Annotated, Any
 
 import cbor2
+from pydantic import AfterValidator, BaseModel
 from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
@@ -37,6 +38,15 @@ class Item:
             spend(inf)
 
 
+def recorded(amount: int) -> int:
+    constructed.append(amount)
+    return amount
+
+
+class Line(BaseModel):
+    amount: Annotated[int, AfterValidator(recorded)]
+
+
 @dataclass
 class Basket(zc.Replicated):
     count: int = 0
@@ -50,6 +60,14 @@ class Basket(zc.Replicated):
     def add_later(self) -> None:
         for amount in range(6):
             self.timers.set(Basket.add([Item(amount, "a" * 350)] * 50), after=1)
+
+    @zc.command
+    def add_lines(self, items: list[Line]) -> None:
+        self.count += len(items)
+
+    @zc.command
+    def add_amounts(self, items: list[Annotated[int, AfterValidator(recorded)]]) -> None:
+        self.count += len(items)
 
     @zc.query
     def echo(self, items: list[Item]) -> list[Item]:
@@ -112,6 +130,18 @@ class ConversionTests(LargeCallCase):
         for method in ("add", "echo"):
             self.assertEqual((len(json.loads(self.send_json(method, [{}] * MANY))), len(constructed)), (MANY, 0))
 
+    def test_validators_and_constructors_of_a_small_call_in_json_run_in_a_worker(self) -> None:
+        for method, item in (("add_lines", {"amount": 1}), ("add_amounts", 1), ("add", {}), ("echo", {})):
+            self.send_json(method, [item])
+            self.assertEqual(constructed, [], method)
+
+    def test_constructors_of_a_small_call_run_in_a_worker_however_it_is_encoded(self) -> None:
+        for method in ("add", "echo", "wait"):
+            self.cluster.result(self.send(method, [{}]))
+        with_long_head = b"\xb8\x01" + encoded("echo", [{}])[1:]
+        self.cluster.result(self.calls.query(ANYBODY, with_long_head, timeout=5, stale=True))
+        self.assertEqual(constructed, [])
+
     def test_other_threads_can_run_while_a_large_set_is_built(self) -> None:
         """They can whenever Python code runs. One call of C code takes seconds if all items have the same hash."""
         events: list[str] = []
@@ -129,12 +159,12 @@ class ConversionTests(LargeCallCase):
             for count in (1, MANY):
                 self.assertRaises(zc.UnknownCall, self.cluster.result, self.send(method, [{"price": 1}] * count))
 
-    def test_conversion_that_hangs_delays_only_other_large_calls_until_method_timeout(self) -> None:
+    def test_conversion_that_hangs_delays_only_other_conversions_until_method_timeout(self) -> None:
         hanging = self.send("add", [{"note": "slow"}] + [{}] * MANY)
         late, cancelled, patient = (self.send("add", [{}] * MANY, seconds) for seconds in (1, 60, 60))
         cancelled.cancel()
         self.failureResultOf(cancelled, CancelledError)
-        self.cluster.result(self.send("add", [{}]))
+        self.cluster.result(self.send("add_lines", [{"amount": 1}]), 1)
         self.cluster.run(2)
         self.failureResultOf(late, zc.DeadlineExceeded)
         self.assertRaises(zc.ConversionError, self.cluster.result, hanging)

@@ -110,7 +110,7 @@ def test_result_that_is_too_large_in_json_is_refused_before_that_is_made(result:
     with Cluster(application, 1) as cluster:
         calls = JsonCalls(cluster.node(), ApplicationCalls(cluster.node(), application), application.types, 5)
         with little_memory(120), pytest.raises(zc.ConversionError, match=r"JSON: it takes more than [\d,]+ bytes"):
-            cluster.wait(calls.query(ANYBODY, call, timeout=5))
+            cluster.wait(calls.query(ANYBODY, call, timeout=5, stale=True))
 
 
 def test_refusal_that_is_too_large_in_json_is_shortened() -> None:

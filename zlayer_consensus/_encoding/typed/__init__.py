@@ -13,6 +13,7 @@ and for declared types. A state has :class:`StateCodec`, which works in slices.
 
 from __future__ import annotations
 
+from functools import cached_property
 from math import inf
 from typing import Any, Protocol
 
@@ -37,6 +38,7 @@ from ._forms import (
     Union,
     form_of_shape,
     path_of_problem,
+    runs_code,
     shape_of,
     type_name,
 )
@@ -217,6 +219,16 @@ class TypedCodec(_WithForm):
         self._max_depth = max_depth
         self.form = form_of(kind, tagged=tagged, configure=configure, lenient=lenient, explicit=explicit)
         self.shape = shape_of(self.form)
+
+    @cached_property
+    def has_constructors(self) -> bool:
+        """Whether :meth:`decode` may run code of the application."""
+        return runs_code(self.form)
+
+    @cached_property
+    def has_validators(self) -> bool:
+        """Whether :meth:`from_json` may run code of the application."""
+        return runs_code(self.form, from_json=True)
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""

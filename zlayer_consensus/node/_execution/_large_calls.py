@@ -1,4 +1,4 @@
-"""Converts the large calls of clients in a worker. Their constructors and checks would block the event loop."""
+"""Converts calls of clients in a worker, if their size, constructors or validators could block the event loop."""
 
 from __future__ import annotations
 

@@ -200,7 +200,7 @@ class ForwardedQueries(Part):
         return await self._decode(self._types.result_codec(call.query, large=True).decode, reply.payload, call.timeout)
 
     def _decode(self, decode: Callable[[bytes], Any], data: bytes, timeout: float) -> Deferred[Any]:
-        if len(data) > _LARGE_BYTES:
+        if len(data) > _LARGE_BYTES or self._types.slow_calls:
             return self._large_calls.run(partial(decode, data), len(data), timeout)
         return execute(decode, data)
 

@@ -14,6 +14,7 @@ from ...._access.admission import RefusalLog
 from ...._access.rights import ANYBODY, Principal, Right
 from ...._callers.timeouts import MAX_TIMEOUT
 from ...._encoding import cbor
+from ...._encoding.method_calls import method_in
 from ...._encoding.plain import check_numbers
 from ...._encoding.raft_types import EncodedCommand
 from ...._encoding.refusals import parts_of
@@ -116,9 +117,7 @@ class ApplicationCalls:
 
         need(client, Right.READ, "send queries")
         self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too
-        return (
-            self._node.serving.convert(convert, len(data), MAX_TIMEOUT) if has_many_values(data) else execute(convert)
-        )
+        return self._node.serving.convert(convert, len(data), MAX_TIMEOUT) if self._is_slow(data) else execute(convert)
 
     def left(self, end: float) -> float:
         """Return the timeout for the rest of a call that has to end at a certain time."""
@@ -127,14 +126,19 @@ class ApplicationCalls:
     def _convert(
         self, client: Principal, right: Right, convert: Callable[[], _T], data: bytes, timeout: float
     ) -> Deferred[_T]:
-        """Check a client's right, and convert its call: at once, or in a thread if it has many values."""
+        """Check a client's right, and convert its call: at once, or in a thread if that may take long."""
         try:
             need(client, right, "propose commands" if right is Right.WRITE else "send queries")
         except RequestRefused as error:
             return fail(error)
-        is_large = has_many_values(data)
-        converting = self._node.serving.convert(convert, len(data), timeout) if is_large else execute(convert)
+        is_slow = self._is_slow(data)
+        converting = self._node.serving.convert(convert, len(data), timeout) if is_slow else execute(convert)
         return converting.addErrback(self._redirect, data, right is Right.READ)
+
+    def _is_slow(self, data: bytes) -> bool:
+        """Return whether a call must not be decoded in the event loop. An unusual encoding may hide its method."""
+        slow = self._types.slow_calls
+        return has_many_values(data) or (bool(slow) and method_in(data) in ("", *slow))
 
     def _decode(self, codec: Any, data: bytes, what: str) -> Any:
         """Decode a call. Any thread may call this."""

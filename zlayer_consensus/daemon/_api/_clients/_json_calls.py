@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import re
-from typing import Any, Final
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
@@ -12,7 +14,7 @@ from ...._access.rights import Principal, Right
 from ...._encoding.calls import MAX_REPLY_BYTES
 from ...._encoding.json import EXACT_NUMBERS
 from ...._encoding.raft_types import RaftTypes
-from ...._encoding.typed import has_long_json
+from ...._encoding.typed import Codec, TypedCodec, has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ...._read_sets import LiveResult
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
@@ -24,6 +26,8 @@ _MAX_VALUES: Final = 1 << 14
 _FEW_BYTES: Final = 256 << 10
 """A result of this size is converted in the event loop, even if JSON makes six times as much of it."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+
+_Converted: TypeAlias = tuple[bytes, Callable[[bytes], Awaitable[bytes]]]
 
 
 class JsonCalls:
@@ -66,12 +70,12 @@ class JsonCalls:
     ) -> Applied[bytes]:
         """See :meth:`CallHandler.propose`."""
         end = self._node.clock.seconds() + timeout
-        command, data = await self._convert(client, data, timeout, is_query=False)
+        data, as_json = await self._convert(client, data, timeout, is_query=False)
         index, result = await self._calls.propose(
             client, data, session=session, sequence=sequence, timeout=self._calls.left(end), forward=forward
         )
         try:
-            return Applied(index, await self._as_json(self._types.response_codec(command), result))
+            return Applied(index, await as_json(result))
         except Exception as error:  # any other error would tell the client that the command was not applied
             raise ResultUnavailable(index, describe(error)) from error
 
@@ -80,18 +84,18 @@ class JsonCalls:
     ) -> bytes:
         """See :meth:`CallHandler.query`."""
         end = self._node.clock.seconds() + timeout
-        query, data = await self._convert(client, data, timeout, is_query=True)
+        data, as_json = await self._convert(client, data, timeout, is_query=True)
         result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale)
-        return await self._as_json(self._types.result_codec(query, large=True), result)
+        return await as_json(result)
 
     async def next_result(self, client: Principal, data: bytes, known: bytes) -> LiveResult:
         """See :meth:`ApplicationCalls.next_result`."""
-        query, data = await self._convert(client, data, self._timeout, is_query=True)
+        data, as_json = await self._convert(client, data, self._timeout, is_query=True)
         digest, result = await self._calls.next_result(client, data, known)
-        return LiveResult(digest, await self._as_json(self._types.result_codec(query, large=True), result))
+        return LiveResult(digest, await as_json(result))
 
-    async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> tuple[Any, bytes]:
-        """Return a call, and the encoding in which other clients would send it."""
+    async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> _Converted:
+        """Return a call as other clients would encode it, and the function that converts its result."""
         what, known = ("query", self._queries) if is_query else ("command", self._commands)
         need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
         try:
@@ -117,17 +121,19 @@ class JsonCalls:
             raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
         codec = self._types.client_query_codec if is_query else self._types.client_command_codec
 
-        def convert() -> tuple[Any, bytes]:
+        def convert() -> _Converted:
             try:
                 call = codec.from_json({name: arguments})
             except RecursionError:
                 raise ConversionError(what, name, "it is nested too deeply") from None
-            return call, codec.encode(call)
+            encoded = codec.encode(call)
+            of_result = self._types.result_codec(call, large=True) if is_query else self._types.response_codec(call)
+            return encoded, partial(self._as_json, of_result)
 
-        is_large = _marks_in(data) > FEW_VALUES
-        return await self._node.serving.convert(convert, len(data), timeout) if is_large else convert()
+        in_thread = self._types.has_validators(name) or _marks_in(data) > FEW_VALUES
+        return await self._node.serving.convert(convert, len(data), timeout) if in_thread else convert()
 
-    async def _as_json(self, codec: Any, data: bytes) -> bytes:
+    async def _as_json(self, codec: Codec, data: bytes) -> bytes:
         def convert() -> bytes:
             result = codec.decode(data)
             if len(data) > _FEW_BYTES and has_long_json(result, MAX_REPLY_BYTES):
@@ -135,8 +141,9 @@ class JsonCalls:
                 raise ConversionError("result", "JSON", problem)
             return msgspec.json.encode(codec.to_json(result))
 
-        is_large = len(data) > _FEW_BYTES or has_many_values(data)
-        return await self._node.serving.convert(convert, len(data), self._timeout) if is_large else convert()
+        has_constructors = isinstance(codec, TypedCodec) and codec.has_constructors
+        in_thread = has_constructors or len(data) > _FEW_BYTES or has_many_values(data)
+        return await self._node.serving.convert(convert, len(data), self._timeout) if in_thread else convert()
 
 
 def _marks_in(data: bytes) -> int:
