@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 
+from ._callers.iterators import AsyncResults
 from ._encoding.raft_types import Command, Query, Request, Response
 
 if TYPE_CHECKING:
@@ -70,19 +72,17 @@ class Calls(Generic[Request, Response]):
         """
         return self._call("wait_until", query, timeout=timeout)
 
-    async def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> AsyncIterator[_T]:
+    def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> AsyncIterator[_T]:
         """Yield the result of a query, and then each different one. See :ref:`waiting`.
 
         The first result is linearizable. Later ones may skip states, but never go back to an earlier one. It goes on
-        while the cluster is unavailable. The other errors are those of :meth:`query`, and end the loop.
+        while the cluster is unavailable. The other errors are those of :meth:`query`. After an error or a cancelled
+        wait, the iterator can be used again. Later changes of the arguments have no effect on it.
 
         :param timeout: seconds for each result; by default there is no limit.
         :raises DeadlineExceeded: if there was no new result in time.
         """
-        known = b""
-        while True:
-            known, result = await self._next_result(query, known, timeout=timeout)
-            yield result
+        return AsyncResults(query, partial(self._next_result, timeout=timeout))
 
     def _next_result(
         self, query: Query[_T, Request], known: bytes, *, timeout: float | None

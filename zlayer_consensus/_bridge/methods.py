@@ -7,6 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
 
+from .._callers.iterators import raises_if_resumed
 from .._util.functions import named_like
 from .reactor import PrivateReactor
 
@@ -90,6 +91,7 @@ def async_iterator(
 ) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
     """Like :func:`blocking_iterator`, for asyncio."""
 
+    @raises_if_resumed
     async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
         reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
         while items := await reactor.acall(lambda: _take(source)):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
+from .._callers.iterators import AsyncResults
 from .._encoding.raft_types import Command, Query, Request, Response
 
 if TYPE_CHECKING:
@@ -37,12 +39,9 @@ class Calls(Generic[Request, Response]):
         """Return the first true result of a query."""
         return cast("_T", await self._call("wait_until", query, timeout=timeout))
 
-    async def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> AsyncIterator[_T]:
+    def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> AsyncIterator[_T]:
         """Yield the result of a query, and then each different one."""
-        known = b""
-        while True:
-            known, result = await self._call("_next_result", query, known, timeout=timeout)
-            yield result
+        return AsyncResults(query, partial(self._call, "_next_result", timeout=timeout))
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of one member. A node returns its own."""

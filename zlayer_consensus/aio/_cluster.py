@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from .._bridge.client import PerProcess
+from .._callers.iterators import raises_if_resumed
 from .._util.functions import named_like
 from ..client import AsyncioDriver, ClusterCalls
 from ._member_calls import MemberCalls
@@ -30,6 +31,7 @@ def async_generator(
 ) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
     """Like :func:`async_call`, for an asynchronous generator."""
 
+    @raises_if_resumed
     async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
         async for item in original(getattr(self, part), *args, **kwargs):
             yield item

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
+from .._callers.iterators import BlockingResults
 from .._encoding.raft_types import Command, Query, Request, Response
 
 if TYPE_CHECKING:
@@ -39,10 +41,7 @@ class Calls(Generic[Request, Response]):
 
     def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> Iterator[_T]:
         """Yield the result of a query, and then each different one."""
-        known = b""
-        while True:
-            known, result = self._call("_next_result", query, known, timeout=timeout)
-            yield result
+        return BlockingResults(query, partial(self._call, "_next_result", timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of one member. A node returns its own."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, fail
 
+from .._callers.iterators import snapshot_of
 from .._callers.timeouts import check_timeout
 from .._encoding.raft_types import Query
 from .._read_sets import LiveResult, ReadSet
@@ -94,7 +95,7 @@ class ReadCalls:
 
     async def wait_for_query(self, query: Query[Any], parts: Parts) -> Any:
         """Return the first true result of a query, in a state that includes all earlier writes."""
-        known, result, query = b"", None, self._types.own_query(query)
+        known, result, query = b"", None, snapshot_of(self._types.own_query(query))
         while not result:
             known, result = await self.next_result(query, known, not known, parts)
         return result

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, cast
 import attrs
 import msgspec
 
+from ..._callers.iterators import raises_if_resumed
 from ..._callers.timeouts import check_timeout
 from ...client import JSON, CallResponse, Calls, ClusterCalls, Request, Retry, json_as
 from ...errors import DomainError
@@ -156,6 +157,7 @@ class Keys:
         request = attrs.evolve(range_of(prefix, start, end), limit=limit, revision=revision, keys_only=keys_only)
         return await self.read(request, stale, timeout)
 
+    @raises_if_resumed
     async def scan(
         self,
         prefix: bytes | str = b"",

@@ -15,6 +15,7 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
+from ..._callers.iterators import raises_if_resumed
 from ..._callers.timeouts import check_timeout
 from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
@@ -365,6 +366,7 @@ class Election:
         """Return the leader's key, or None if nobody leads. Its ``create_revision`` is the leader's fencing token."""
         return Deferred.fromCoroutine(self._queue.read(self._first, timeout)).addCallback(self._leader_in)
 
+    @raises_if_resumed
     async def observe(self) -> AsyncIterator[KeyValue | None]:
         """Iterate over the results of :meth:`leader`: the present one, and then each time that it has changed.
 

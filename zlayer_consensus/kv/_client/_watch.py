@@ -10,6 +10,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
+from ..._callers.iterators import raises_if_resumed
 from ..._callers.timeouts import check_timeout
 from ...client import EndSignal
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
@@ -120,6 +121,7 @@ class WatchStream:
     async def __aexit__(self, *_error: object) -> None:
         self.close()
 
+    @raises_if_resumed
     async def __aiter__(self) -> AsyncIterator[Event]:
         try:
             while not self._closed.has_happened or self._closed.error:
