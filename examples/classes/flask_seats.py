@@ -20,7 +20,7 @@ def read(seat):
     return {"customer": client.query(Seats.customer(seat))}
 
 
-@app.errorhandler(zc.RejectedError)
+@app.errorhandler(zc.DomainError)
 def refuse(error):
     return {"error": str(error)}, 409
 

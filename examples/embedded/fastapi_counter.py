@@ -50,7 +50,7 @@ async def count():
     return await node.query(Counter.value())
 
 
-@app.exception_handler(zc.RejectedError)
+@app.exception_handler(zc.DomainError)
 async def refuse(request, error):
     return PlainTextResponse(str(error), 409)
 

@@ -119,7 +119,7 @@ async def totals():
     return await app.state.node.query(Shop.totals())
 
 
-@app.exception_handler(zc.RejectedError)
+@app.exception_handler(zc.DomainError)
 async def refuse(request, error):
     return PlainTextResponse(str(error), 409)
 
