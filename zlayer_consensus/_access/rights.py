@@ -57,7 +57,10 @@ class Principal:
 
     def forbidden(self, right: Right) -> RequestRefused:
         """Return the error for a request that needs a right which the client lacks."""
-        return RequestRefused("forbidden", f"the client {self.name} may not {_VERBS[right]}", {"right": right.value})
+        lack = _VERBS[right]
+        if right is not Right.ADMINISTER and not (self.may_somewhere(Right.READ) or self.may_somewhere(Right.WRITE)):
+            lack = f'read or write anything; give it read = [""] or write = [""] in [clients.{self.name}]'
+        return RequestRefused("forbidden", f"the client {self.name} may not {lack}", {"right": right.value})
 
 
 ANYBODY: Final = Principal("anybody", dict.fromkeys(Right, (b"",)))

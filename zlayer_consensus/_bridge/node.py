@@ -20,6 +20,7 @@ from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, IEvaluatingMachine, InitialMember, Leadership, SnapshotRestored
+from ..replicated import ClassMachine
 from ..storage import FunctionStateMachine, ILogStore, IStateMachineStore
 from .methods import Attribute, bind
 from .reactor import PrivateReactor, private_reactor
@@ -161,6 +162,13 @@ class BaseNode(Generic[Request, Response, State]):
         self._stopped.happen(None if cause is None else NodeStopped(cause))
         if self._exit_trigger is not None:  # it would keep the state in memory
             self._reactor.removeSystemEventTrigger(self._exit_trigger)
+
+    def _bind(self, name: str, /, *args: Any, **kwargs: Any) -> Callable[[], Any]:
+        """Return the call of one of the node's methods, for the reactor's thread."""
+        node = self._target
+        if name == "propose" and isinstance(node.machine, ClassMachine):
+            node.machine.refuse_nested_proposal()
+        return bind(getattr(node, name), *args, **kwargs)
 
     def _read_state(self, read: Callable[[State], _T], **options: Any) -> Deferred[_T]:
         """Read a copy. The Twisted node leaves that to ``read`` if the state machine is of the user's own class."""

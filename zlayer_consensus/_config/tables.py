@@ -33,6 +33,10 @@ def text_rule(value: str) -> str | None:
 
 def application_rule(value: str) -> str | None:
     """Return the rule that a value of ``node.application`` breaks, or None if it is valid."""
+    path, _, name = value.partition(":")
+    if path.endswith(".py"):
+        module = path.removesuffix(".py").lstrip("./").replace("/", ".")
+        return f'must name a module and a class, not a file: write "{module}:{name or "YourClass"}"'
     return None if value == "kv" or _DOTTED.fullmatch(value) else 'must be "kv" or "package.module:attribute"'
 
 

@@ -45,6 +45,8 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
     :raises TypeError: if instances can have more than their fields, or other values than these declare.
     :raises NameError: if an annotation names something that is not defined.
     """
+    if kind.model_config.get("table"):
+        raise TypeError("a SQLModel with table=True belongs to a session of SQLAlchemy; use one without table=True")
     if private := ", ".join(kind.__private_attributes__):
         raise TypeError(f"its private attribute {private} would not be saved; make it a field, or a property")
     if kind.model_config.get("extra") == "allow":

@@ -168,7 +168,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         return self._while_leader(work, start)
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return await self._reactor.acall(bind(getattr(self._target, name), *args, **kwargs))
+        return await self._reactor.acall(self._bind(name, *args, **kwargs))
 
     _administer = _call
 

@@ -192,7 +192,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         return self._while_leader(work, start)
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return self._reactor.call(bind(getattr(self._target, name), *args, **kwargs))
+        return self._reactor.call(self._bind(name, *args, **kwargs))
 
     _administer = _call
 

@@ -41,6 +41,7 @@ from ._forms import (
     runs_code,
     shape_of,
     type_name,
+    wrong_type,
 )
 from ._json import from_json, has_long_json, key_from_json, plain_to_json, to_json
 from ._state import StateCodec
@@ -77,6 +78,7 @@ __all__ = [
     "plain_to_json",
     "shape_of",
     "without_aliases",
+    "wrong_type",
 ]
 
 _RAW: Shape = [["raw"]]

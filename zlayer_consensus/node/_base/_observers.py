@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from ..._encoding.raft_types import Call
 from ...errors import NodeStopped
 from ...raft import Role, StateChange
 from ...status import Status
@@ -181,7 +182,7 @@ def _check(waits: _Waits[_T], waiter: Deferred[Any], value: _T) -> None:
         outcome = waits[waiter](value)
         if not outcome:
             return
-        if isawaitable(outcome):
+        if isawaitable(outcome) and not isinstance(outcome, Call):  # awaiting a call only explains the mistake
             raise TypeError(f"a condition must return its result at once, not {outcome!r}")
     except BaseException:  # the caller's own function, and so the caller's own exception
         outcome = Failure()

@@ -21,6 +21,8 @@ from ...errors import (
 
 NO_ROOM = "there is no room for it in the leader's reply"
 _OK, _DOMAIN, _UNAVAILABLE = b"\x00", b"\x01", b"\x02"
+_WEB_ERRORS = ("HTTPException", "Http404", "APIException")
+"""The classes with which handlers of FastAPI, Flask and Django refuse a request."""
 _MAX_ERROR_TEXT = 240
 """The maximum length of an error's text. It fits into the space that a leader's reply reserves for each outcome."""
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -106,7 +108,10 @@ def _unavailable(index: int, error: Exception) -> ResultUnavailable:
 
 def call_failed(error: BaseException) -> CallFailed:
     """Return the error for the caller of a method that has raised an exception."""
-    failed = CallFailed(type(error).__name__, _bounded(_text(error)))
+    text = _text(error)
+    if any(each.__name__ in _WEB_ERRORS and each.__module__ != "http.client" for each in type(error).__mro__):
+        text += " (to refuse a call, raise a DomainError, and turn that into a response in your web framework)"
+    failed = CallFailed(type(error).__name__, _bounded(text))
     failed.__cause__ = error
     return failed
 

@@ -29,6 +29,7 @@ from ..._encoding.typed import (
     Union,
     field_names,
     key_from_json,
+    wrong_type,
 )
 from ..._encoding.typed.compare import compare
 from ..._sizes import size_of
@@ -340,7 +341,7 @@ class FieldCodec:
         if self.kind is None:
             return self.encode(value, WHOLE)
         if type(value) is not self.kind:
-            raise self.error(Problem(f"expected {self.kind.__name__}, got {type(value).__qualname__}"), WHOLE)
+            raise self.error(wrong_type(self.kind.__name__, type(value)), WHOLE)
         collection: Any = value
         if self.kind in MAPPINGS:
             return {self.encode_key(key, old): self.encode(item, key) for key, item in collection.items()}

@@ -1,0 +1,95 @@
+"""The errors for common mistakes name the cure."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, make_dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import create_model
+from starlette.exceptions import HTTPException
+from werkzeug.exceptions import NotFound
+
+import zlayer_consensus as zc
+from tests.kits.system import free_ports
+from zlayer_consensus import blocking
+from zlayer_consensus._access.rights import Principal, Right
+from zlayer_consensus._config.tables import application_rule
+from zlayer_consensus.testing import Cluster
+
+NODES: list[Any] = []
+
+
+@dataclass
+class Board(zc.Replicated):
+    cards: dict[str, str] = field(default_factory=dict)
+    texts: list[str] = field(default_factory=list)
+
+    @zc.command
+    def add(self, text: str) -> None:
+        self.texts.append(text)
+
+    @zc.command
+    def refuse(self, in_flask: bool) -> None:
+        raise NotFound if in_flask else HTTPException(404)
+
+    @zc.command
+    def views(self, assign: bool) -> list[str]:
+        view: Any = self.cards.values()
+        if assign:
+            self.texts = view
+        return [] if assign else view
+
+    @zc.command
+    def propose_another(self) -> None:
+        NODES[0].propose(Board.add("inner"))
+
+
+def test_awaiting_a_call_says_to_propose_it() -> None:
+    async def add() -> None:
+        await Board.add("x")  # type: ignore[misc]
+
+    with pytest.raises(TypeError, match=r"Board.add\(text='x'\) is only a call.*propose"):
+        asyncio.run(add())
+
+
+@pytest.mark.parametrize("in_flask", [False, True])
+def test_refusal_of_a_web_framework_points_to_domain_error(in_flask: bool) -> None:
+    with Cluster(Board, 1) as cluster, pytest.raises(zc.CallFailed, match="raise a DomainError"):
+        cluster.client().propose(Board.refuse(in_flask))
+
+
+@pytest.mark.parametrize("assign", [False, True])
+def test_view_in_place_of_a_list_says_to_convert_it(assign: bool) -> None:
+    with Cluster(Board, 1) as cluster, pytest.raises(zc.CallFailed, match=r"view of a dict; convert it with list\("):
+        cluster.propose(Board.views(assign))
+
+
+@pytest.mark.parametrize(("given", "cure"), [("board.py", "board:YourClass"), ("./a/board.py:Board", "a.board:Board")])
+def test_file_in_place_of_an_application_says_what_to_write(given: str, cure: str) -> None:
+    assert f'write "{cure}"' in str(application_rule(given))
+
+
+def test_client_without_rights_is_told_the_setting_and_nothing_of_keys() -> None:
+    text = str(Principal("web", {}).forbidden(Right.READ))
+    assert text.endswith('may not read or write anything; give it read = [""] or write = [""] in [clients.web]')
+
+
+def test_table_of_sqlmodel_is_refused_as_such() -> None:
+    as_sqlmodel_sets_it: Any = {"table": True}
+    fields: Any = [("hero", create_model("Hero", __config__=as_sqlmodel_sets_it) | None, None)]
+    with pytest.raises(TypeError, match="use one without table=True"):
+        Cluster(make_dataclass("App", fields, bases=(zc.Replicated,)))
+
+
+@pytest.mark.slow
+def test_method_that_proposes_to_its_own_node_fails_and_the_inner_command_does_not_run(tmp_path: Path) -> None:
+    with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path, Board) as node:
+        NODES[:] = [node]
+        with pytest.raises(zc.CallFailed, match="cannot propose to its own node"):
+            node.propose(Board.propose_another())
+        node.propose(Board.add("later"))
+        assert node.read_state(lambda board: list(board.texts)) == ["later"]
+    NODES.clear()
