@@ -5,10 +5,14 @@ from __future__ import annotations
 from typing import Any, Final
 
 from . import cbor
-from .plain import CBOR_DEPTH, Problem, unwrap
+from .plain import CBOR_DEPTH, Problem, dumps, unwrap
 
 OWN_PREFIX: Final = "_zconsensus_"
 """Begins the names of the commands and queries that every class has for the toolkit's own use."""
+UNSET: Final = b"unset"
+"""In a model in a call, the key for the names of the fields that the caller has not set, separated by spaces."""
+ENCODED_UNSET: Final = dumps(UNSET)
+"""Data that lacks these bytes has no such key."""
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
 """In CBOR, the length of a longer text follows its first byte."""
 _SHOWN_BYTES: Final = 1024
@@ -20,11 +24,34 @@ def without_types(data: bytes) -> Any:
 
     A dict is not hashable, so a value with an object as a key or in a set is returned in its wire form.
     """
-    wire = cbor.loads(data, max_depth=CBOR_DEPTH)
+    wire = cbor.loads(without_unset(data), max_depth=CBOR_DEPTH)
     try:
         return unwrap(wire)
     except Problem:
         return wire
+
+
+def without_unset(call: bytes, is_returned: bool = False) -> bytes:
+    """Return a call as version 0.4 encodes it. That refuses one with the key :data:`UNSET`.
+
+    :param is_returned: whether a task has returned it, so that it is inside the command that ends the task.
+    """
+    if ENCODED_UNSET not in call:
+        return call
+    try:
+        found = [wire := cbor.loads(call, max_depth=CBOR_DEPTH, max_items=cbor.MANY_ITEMS)]
+    except cbor.CborError:  # whoever decodes it reports that
+        return call
+    for each in found:  # the list grows during the loop
+        if type(each) is dict:
+            each.pop(UNSET, None)
+            found += each.values()
+        elif type(each) is list:
+            found += each
+    match wire:
+        case {"_zconsensus_end_task": dict({"returned": bytes(returned)}) as arguments} if not is_returned:
+            arguments["returned"] = without_unset(returned, is_returned=True)
+    return dumps(wire)
 
 
 def call_text(call: bytes) -> str:

@@ -72,4 +72,5 @@ from ._types import schema_id as schema_id
 from ._types import SchemaId as SchemaId
 from ._types import Term as Term
 from ._types import TOOLKIT_LEVEL as TOOLKIT_LEVEL
+from ._types import UNSET_FIELDS_LEVEL as UNSET_FIELDS_LEVEL
 from ._types import CANNOT_LEAD as CANNOT_LEAD

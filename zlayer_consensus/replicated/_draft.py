@@ -130,9 +130,18 @@ class Draft:
     """See :class:`~zlayer_consensus.storage.IDraft`.
 
     :param records: a copy, which the draft changes.
+    :param for_members: see :meth:`IEvaluatingMachine.use_call_format`.
     """
 
-    def __init__(self, definition: Definition, release: Release, records: Records, workspace: Workspace) -> None:
+    def __init__(
+        self,
+        definition: Definition,
+        release: Release,
+        records: Records,
+        workspace: Workspace,
+        for_members: Callable[[bytes], bytes],
+    ) -> None:
+        self._for_members = for_members
         self._release = release
         self._definition = definition
         self._types = definition.types
@@ -195,7 +204,8 @@ class Draft:
     ) -> Evaluation:
         """Run a call. ``changed`` has the changes of the records to which it adds its own."""
         result = changes = b""
-        calls, unused = StoredCalls(self._types, self._records, context, self._cluster_id, max_bytes), [decode()]
+        calls = StoredCalls(self._types, self._records, context, self._cluster_id, max_bytes, self._for_members)
+        unused = [decode()]
 
         def run(instance: object, db: object) -> None:
             nonlocal result
@@ -233,7 +243,7 @@ class Draft:
         definition, known = self._definition, self._records.releases
         pending = definition.pending_migrations(known)
         number, of_release = self._release.on_takeover(known)
-        calls = StoredCalls(self._types, self._records, context, cluster_id)
+        calls = StoredCalls(self._types, self._records, context, cluster_id, for_members=self._for_members)
         calls.changed = {
             **{MIGRATION + name.encode(): definition.migration_hashes[name] for name in pending},
             **of_release,

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 
 from ...errors import ConversionError
 from .. import cbor
+from ..method_calls import without_unset
 from ..plain import CBOR_DEPTH, LONG, MAX_DEPTH, PlainCodec, Problem, TooLarge, Walk
 from ..shapes import Shape
 from ._constraints import constraint_of
@@ -303,7 +304,7 @@ def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:
     if old_shape == _RAW:
         return what
     try:
-        form_of_shape(old_shape).read(cbor.loads(data, max_depth=CBOR_DEPTH))
+        form_of_shape(old_shape).read(cbor.loads(without_unset(data), max_depth=CBOR_DEPTH))
     except Problem as problem:
         return path_of_problem(problem, what)
     return ""

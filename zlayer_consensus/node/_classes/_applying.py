@@ -9,8 +9,16 @@ from typing import Final, NamedTuple
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from ..._encoding.method_calls import method_in
-from ...errors import CallFailed, ConsensusError, DomainError, InvariantBroken, for_python, last_resort
+from ..._encoding.method_calls import method_in, without_unset
+from ...errors import (
+    CallFailed,
+    ConsensusError,
+    DomainError,
+    InvariantBroken,
+    SessionSequenceReused,
+    for_python,
+    last_resort,
+)
 from ...raft import Entry, EntryKind
 from ...status import Status
 from ...storage import ApplyContext
@@ -177,6 +185,8 @@ class ChangeApplier(Part):
         if kind == EvaluatedKind.REPETITION:
             [(session, sequence, call, _)] = calls
             known = sessions.look_up(session, sequence, elapsed_ms, call)
+            if isinstance(known, SessionSequenceReused):  # the toolkit level may have risen since the first attempt
+                known = sessions.look_up(session, sequence, elapsed_ms, without_unset(call))
             # It can still be new to its session, if the call that it repeats has done nothing.
             return KeptReply(known) if isinstance(known, bytes) else known or self._not_leader(), ()
         if checksum is None:

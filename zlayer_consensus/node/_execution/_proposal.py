@@ -132,6 +132,11 @@ class Proposal(Deferred[Any]):
             error = self.own_error(error)
         self.errback(error)
 
+    def replace_payload(self, payload: bytes) -> None:
+        """Give the entry another encoding of its command."""
+        self._counts.pending_bytes += len(payload) - len(self.entry.payload)
+        self.entry = self.entry._replace(payload=payload)
+
     def release(self) -> None:
         """Stop counting the proposal towards the node's limits, and free its entry."""
         self._counts.pending -= 1

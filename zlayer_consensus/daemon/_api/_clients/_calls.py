@@ -20,6 +20,7 @@ from ...._encoding.calls import (
     MAX_REPLY_BYTES,
     PART,
     RESULT,
+    UNSET_OPTION,
     WAIT_HEADER,
     WAIT_SECONDS,
     Call,
@@ -137,7 +138,7 @@ class CallsApi:
         """Serve ``POST /v1/calls``."""
         head = request.head
         if b"?" in head.target:
-            Options(head.target, ())
+            Options(head.target, (UNSET_OPTION,))
         wanted, name = head.header(b"x-zlayer-application") or b"", self._name
         if (handler := self._handlers.get(wanted)) is None:
             message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"

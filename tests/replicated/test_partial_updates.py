@@ -1,0 +1,151 @@
+"""A model in a call keeps which of its fields were set."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID, uuid4
+
+import cbor2
+import pytest
+from pydantic import BaseModel, Field
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.live_queries import Follower
+from zlayer_consensus._encoding.method_calls import call_text, without_unset
+from zlayer_consensus._encoding.raft_types import EncodedCommand
+from zlayer_consensus._encoding.typed import TypedCodec
+from zlayer_consensus.daemon._api._clients import _calls
+from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.raft import UNSET_FIELDS_LEVEL
+from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.testing import Cluster
+
+
+class Patch(BaseModel):
+    name: str = ""
+    admin: bool = False
+    mail: str | None = None
+    key: UUID = Field(default_factory=uuid4)
+    others: list[Patch] = []
+
+
+class Users(zc.Replicated):
+    @zc.command
+    def update(self, patch: Patch) -> dict[str, Any]:
+        return patch.model_dump(exclude_unset=True)
+
+    @zc.query
+    def preview(self, patch: Patch) -> dict[str, Any]:
+        return patch.model_dump(exclude_unset=True)
+
+    @zc.command
+    def later(self, patch: Patch) -> None:
+        self.timers.set(Users.update(patch), after=60)
+        self._verify.enqueue(patch)
+
+    @zc.command
+    def cancel(self, patch: Patch) -> bool:
+        return self.timers.cancel(Users.update(patch))
+
+    @zc.task
+    @staticmethod
+    def _verify(patch: Patch) -> zc.Command[Any, Any]:
+        return Users.update(patch)
+
+
+@dataclass
+class Fields(Users):
+    pass
+
+
+class Tables(Users, ReplicatedDatabase):
+    pass
+
+
+GIVEN: dict[str, Any] = {"admin": False, "mail": None, "others": [{"name": "bert"}]}
+TYPES: Any = zc.Application(Fields).types
+
+
+def results_on_every_route(cluster: Cluster, patch: Patch) -> list[object]:
+    follower = cluster.wait_for_leader() % 3 + 1
+    update, preview, results = Users.update(patch), Users.preview(patch), list[object]()
+
+    async def in_batches() -> list[object]:
+        async with cluster.aio_client() as client:
+            return [*await asyncio.gather(*map(client.propose, [update] * 3)), await client.wait_until(preview)]
+
+    client = cluster.client()
+    results += [client.propose(update), client.query(preview), client.wait_until(preview), *asyncio.run(in_batches())]
+    results += [cluster.propose(update), cluster.at(follower).propose(update)]
+    changes: list[Any] = []
+    cluster.node(follower).on_state_change(changes.append)
+    cluster.propose(Users.later(patch))
+    cluster.run_tasks()
+    cluster.skip(61)
+    cluster.advance(1)
+    return results + [each.result[0].result for each in changes if isinstance(each, zc.TimerFired)]
+
+
+@pytest.mark.parametrize("kind", [Fields, Tables])
+def test_method_sees_the_fields_that_its_caller_has_set_on_every_route(kind: Any) -> None:
+    with Cluster(kind) as cluster:
+        assert results_on_every_route(cluster, Patch(**GIVEN)) == [GIVEN] * 11
+        assert cluster.query(Users.preview(Patch(**GIVEN))) == GIVEN
+        codec = zc.Application(kind).types.client_command_codec
+        assert cluster.propose(codec.from_json({"update": {"patch": GIVEN}})) == GIVEN
+
+
+def test_members_of_the_former_version_get_only_calls_that_they_can_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    def decode_strictly(codec: Any, data: bytes) -> Any:
+        assert b"unset" not in data or b"end_task" in data  # the test cluster decodes that itself
+        return decode(codec, data)
+
+    decode = TypedCodec.decode
+    monkeypatch.setattr(TypedCodec, "decode", decode_strictly)
+    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", UNSET_FIELDS_LEVEL - 1)
+    monkeypatch.setattr(_calls, "UNSET_OPTION", "another")
+    with Cluster(Fields) as cluster:
+        patch = Patch(name="bert", admin=False)
+        assert results_on_every_route(cluster, patch) == [{"name": "bert", "key": patch.key}] * 11
+
+
+def test_set_fields_tell_live_queries_apart_but_not_timers() -> None:
+    one, other = Patch(key=(key := uuid4())), Patch(key=key, admin=False)
+    with Cluster(Fields, 1) as cluster:
+        followers = [Follower(cluster.node().watch(Users.preview(each))) for each in (one, other)]
+        cluster.advance(1)
+        assert [each.results for each in followers] == [[{"key": key}], [{"key": key, "admin": False}]]
+        cluster.propose(Users.later(one))
+        assert cluster.propose(Users.cancel(other))
+
+
+def test_other_default_of_the_caller_or_a_field_that_it_lacks_does_not_count_as_set() -> None:
+    patch = {"key": {b"U": str(uuid4())}, "name": "former default", "mail": None, b"unset": "key name"}
+    decoded = TYPES.decode_request(cbor2.dumps({"update": {"patch": patch}})).arguments["patch"]
+    assert (decoded.name, decoded.model_fields_set) == ("former default", {"mail"})
+
+
+def test_operator_sees_only_the_values_of_a_call() -> None:
+    assert "unset" not in call_text(TYPES.encode_request(Users.update(Patch())))
+
+
+def test_former_encoding_keeps_data_that_looks_like_the_key() -> None:
+    data = TYPES.encode_request(Users.update(Patch(name="Eunset")))
+    assert TYPES.decode_request(without_unset(data)).arguments["patch"].name == "Eunset"
+
+
+def test_former_encoding_also_applies_to_the_call_that_a_task_has_returned() -> None:
+    returned = TYPES.encode_request(Users.update(Patch()))
+    assert b"unset" not in without_unset(TYPES.encode_request(Users._zconsensus_end_task("", b"", 0, returned, "")))
+
+
+def test_repetition_after_the_upgrade_gets_the_result_of_the_call_in_its_former_encoding() -> None:
+    call = Users.update(Patch(name="bert"))
+    former = EncodedCommand(call, without_unset(TYPES.encode_request(call)))
+    with Cluster(Fields, 1) as cluster:
+        node: Any = cluster.node()
+        session = cluster.wait(node.register_session())
+        first, second = (cluster.wait(node.propose(each, session=session, sequence=1)) for each in (former, call))
+        assert first == second
