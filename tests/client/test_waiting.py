@@ -179,6 +179,16 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
                 self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 4)
                 self.cluster.run(21)
 
+    def test_wait_counts_by_the_memory_of_its_decoded_arguments_until_it_ends(self) -> None:
+        self.patch(_live_queries, "_MAX_CLIENT_WAITS", 500)
+        client = self.make()
+        # Each takes 5 kB on the wire, and 320 kB in memory.
+        first, second = (client.wait_until(Queue.is_none_of([[] for _ in range(5000)])) for _ in range(2))
+        self.cluster.run(0.3)
+        self.assertEqual(self.waiters(), 1)
+        self.put("job")
+        self.assertEqual([self.cluster.result(each) for each in (first, second)], [True, True])
+
     def test_loop_that_pauses_between_its_results_does_not_use_up_the_limit(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_WAITS", 3)
         results = self.make().watch(Queue.matching())

@@ -103,7 +103,9 @@ class LargeCallCase(ClassTestCase):
 
     def send(self, method: str, items: list[Any], timeout: float = 60) -> Deferred[Any]:
         if method == "wait":
-            return self.calls.next_result(ANYBODY, encoded("echo", items), b"").addCallback(lambda result: result.data)
+            return self.calls.next_result(ANYBODY, encoded("echo", items), b"", lambda _size: None).addCallback(
+                lambda result: result.data
+            )
         if method == "echo":
             return self.calls.query(ANYBODY, encoded(method, items), timeout=timeout)
         proposing = self.calls.propose(ANYBODY, encoded(method, items), session=0, sequence=0, timeout=timeout)

@@ -33,6 +33,10 @@ class Queue(zc.Replicated):
             self.jobs = jobs
 
     @zc.query
+    def is_none_of(self, unwanted: list[list[str]]) -> bool:
+        return self.jobs not in unwanted
+
+    @zc.query
     def matching(self, prefix: str = "") -> list[str]:
         for each in DURING_EVALUATION:
             each()

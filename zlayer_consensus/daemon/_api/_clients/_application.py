@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from twisted.internet.defer import Deferred, execute, fail
 from twisted.logger import Logger
@@ -20,13 +20,17 @@ from ...._encoding.raft_types import EncodedCommand
 from ...._encoding.refusals import parts_of
 from ...._encoding.typed import BytesCodec
 from ...._read_sets import LiveResult
+from ...._sizes import size_of
 from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
 from ....node import Application, Applied, ConsensusNode, describe
 
 FEW_VALUES: Final = 1024
 """Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
+_MAX_MEASURED_BYTES: Final = 128 << 20
+"""This is more than all live queries together may take."""
 
 _T = TypeVar("_T")
+Reserve: TypeAlias = Callable[[int], object]
 
 
 class ApplicationCalls:
@@ -102,18 +106,36 @@ class ApplicationCalls:
         converting = self._convert(client, Right.READ, decode, data, timeout)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
-    def next_result(self, client: Principal, data: bytes, known: bytes) -> Deferred[LiveResult]:
-        """Wait until an encoded query has a result in this node's state whose digest is not ``known``."""
-        converting = self._live_query(client, data)
-        return converting.addCallback(self._next_encoded, known)
+    def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> Deferred[LiveResult]:
+        """Wait until an encoded query has a result in this node's state whose digest is not ``known``.
+
+        :param reserve: gets the bytes of memory that the query takes meanwhile, and may refuse them.
+        """
+
+        def wait(converted: tuple[Any, Hashable, int]) -> Deferred[LiveResult]:
+            query, key, size = converted
+            reserve(size)
+            return self._node.serving.next_encoded(query, key, known)
+
+        return self._live_query(client, data).addCallback(wait)
 
     def _next_encoded(self, converted: tuple[Any, Hashable], known: bytes) -> Deferred[LiveResult]:
         return self._node.serving.next_encoded(*converted, known)
 
-    def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable]]:
-        def convert() -> tuple[Any, Hashable]:
+    async def first_true_result(self, client: Principal, data: bytes) -> bytes:
+        """Wait until an encoded query is true in this node's state; return its encoded result."""
+        converted, known = await self._live_query(client, data), b""
+        codec = self._types.result_codec(converted[0], large=True)
+        while True:
+            known, result = await self._next_encoded(converted, known)
+            if has_many_values(result) or codec.decode(result):
+                return result
+
+    def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable, int]]:
+        def convert() -> tuple[Any, Hashable, int]:
             query = self._decode(self._types.client_query_codec, data, "query")
-            return query, self._types.query_key(query)
+            size = size_of(query.passed if self._types.is_class else query, _MAX_MEASURED_BYTES)
+            return query, self._types.query_key(query), size
 
         need(client, Right.READ, "send queries")
         self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too

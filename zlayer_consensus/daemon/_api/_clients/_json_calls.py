@@ -19,7 +19,7 @@ from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_op
 from ...._read_sets import LiveResult
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
 from ....node import Applied, ConsensusNode, describe
-from ._application import FEW_VALUES, ApplicationCalls, has_many_values, need
+from ._application import FEW_VALUES, ApplicationCalls, Reserve, has_many_values, need
 
 _MAX_VALUES: Final = 1 << 14
 """That many are parsed in the event loop."""
@@ -88,10 +88,10 @@ class JsonCalls:
         result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale)
         return await as_json(result)
 
-    async def next_result(self, client: Principal, data: bytes, known: bytes) -> LiveResult:
+    async def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> LiveResult:
         """See :meth:`ApplicationCalls.next_result`."""
         data, as_json = await self._convert(client, data, self._timeout, is_query=True)
-        digest, result = await self._calls.next_result(client, data, known)
+        digest, result = await self._calls.next_result(client, data, known, reserve)
         return LiveResult(digest, await as_json(result))
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> _Converted:

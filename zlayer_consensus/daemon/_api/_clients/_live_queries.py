@@ -27,7 +27,9 @@ from ._json_calls import JsonCalls
 
 _MAX_WAITS: Final = 100_000
 _MAX_CLIENT_WAITS: Final = 50_000
-"""A set counts as a wait, too, and a large query as one for each KiB."""
+"""A set counts as a wait, too."""
+_WAIT_BYTES: Final = 1024
+"""A query counts as one more wait for so many bytes of its encoding, and of its decoded arguments in memory."""
 _MAX_CLIENT_BYTES: Final = 16 << 20
 """While a client has not collected so many bytes of results, it has to ask again for further ones."""
 _REPLY_BYTES: Final = 256 << 10
@@ -133,18 +135,27 @@ class LiveQueryCalls:
     def _add(
         self, own: _Set, handler: ApplicationCalls | JsonCalls, client: Principal, wait: Wait, encode: _EncodeError
     ) -> None:
-        weight = 1 + (len(wait.query) >> 10)
+        weight = 0
+
+        def reserve(size: int) -> None:
+            nonlocal weight
+            self._take(own.client, size // _WAIT_BYTES)
+            weight += size // _WAIT_BYTES
+
+        def ended(outcome: LiveResult | Failure) -> None:
+            self._take(own.client, -weight)
+            self._ended(outcome, own, wait.number, encode)
+
         try:
-            self._take(own.client, weight)
+            reserve(_WAIT_BYTES + len(wait.query))
         except Overloaded as error:
             self._put(own, WaitReply(wait.number, *encode(error), b""))
             return
-        waiting = own.waits[wait.number] = maybeDeferred(handler.next_result, client, wait.query, wait.known)
-        _ = waiting.addBoth(self._ended, own, wait.number, weight, encode)
+        waiting = own.waits[wait.number] = maybeDeferred(handler.next_result, client, wait.query, wait.known, reserve)
+        _ = waiting.addBoth(ended)
 
-    def _ended(self, outcome: LiveResult | Failure, own: _Set, number: int, weight: int, encode: _EncodeError) -> None:
+    def _ended(self, outcome: LiveResult | Failure, own: _Set, number: int, encode: _EncodeError) -> None:
         del own.waits[number]
-        self._take(own.client, -weight)
         error: BaseException | None
         if isinstance(outcome, Failure):
             error = outcome.value
