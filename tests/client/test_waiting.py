@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
+from itertools import cycle
 from math import inf
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import patch
 
@@ -22,9 +24,13 @@ from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client import _live_queries as of_client
+from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
 from zlayer_consensus.daemon._api._clients import _live_queries
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, RequestRefused
+
+CALL = Caller.call
 
 
 async def next_of(results: AsyncIterator[Any]) -> Any:
@@ -227,6 +233,63 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         for _ in range(20):
             _ = self.wait(self.make(discover=True)).addErrback(lambda _: None)
         self.assertTrue(all(each.metrics().waiting_queries for each in self.cluster.nodes.values()))
+
+    def balance(self, members: Iterator[int]) -> None:
+        """Send each request to the next of some members, whatever its address."""
+        self.patch(Caller, "call", lambda caller, _, *rest: CALL(caller, f"http://client{next(members)}:8000", *rest))
+
+    def test_watches_get_every_result_soon_behind_any_balancer(self) -> None:
+        lines = log_lines(self)
+        for order in ([1, 2, 3], [1, 2], Random(1).choices([1, 2, 3], k=99)):
+            self.balance(cycle(order))
+            self.put()
+            client = self.make()
+            followers = [Follower(client.watch(Queue.matching())) for _ in range(4)]
+            for job, pause in (("a", 0.5), ("b", 6)):
+                self.cluster.run(pause)
+                self.put(job)
+            self.cluster.run(0.3)
+            self.assertEqual([each.results for each in followers], [[[], ["a"], ["b"]]] * 4)
+            self.cluster.result(client.close())
+        self.assertEqual([each for each in lines if "keeps failing" in each], [])
+
+    def test_result_does_not_go_back_when_a_balancer_chooses_a_member_that_is_behind(self) -> None:
+        self.balance(cycle([1, 2, 3]))
+        follower = Follower(self.make().watch(Queue.matching()))
+        self.cluster.run(1)
+        self.cluster.isolate(self.home)
+        self.put("job")
+        self.cluster.run(25, step=0.05)
+        self.assertEqual(follower.results, [[], ["job"]])
+
+    def test_many_waits_take_turns_behind_a_balancer_and_that_is_logged(self) -> None:
+        self.patch(of_client, "_BALANCED_WAITS", 2)
+        self.balance(cycle([1, 2, 3]))
+        client, lines = self.make(), log_lines(self)
+        waiting = [self.wait(client) for _ in range(5)]
+        self.cluster.run(6)
+        self.put("job")
+        self.assertEqual([self.cluster.result(each, 1) for each in waiting], [["job"]] * 5)
+        self.assertEqual(sum("only 2 wait at a time" in each for each in lines), 1)
+
+    def test_closing_ends_all_waits_that_take_turns(self) -> None:
+        self.patch(of_client, "_BALANCED_WAITS", 2)
+        self.balance(cycle([1, 2, 3]))
+        client = self.make()
+        waiting = [self.wait(client), *(client.wait_until(Queue.matching()) for _ in range(300))]
+        self.cluster.result(client.close())
+        for each in waiting:
+            self.cluster.error(each, ClientClosed)
+
+    def test_address_that_moves_to_another_member_once_is_not_taken_for_a_balancer(self) -> None:
+        self.balance(cycle([1]))
+        client = self.make()
+        waiting = [self.wait(client) for _ in range(8)]
+        self.balance(cycle([2]))
+        self.cluster.run(6)
+        self.put("job")
+        self.assertEqual([self.cluster.result(each, 1) for each in waiting], [["job"]] * 8)
+        self.assertLessEqual(len(self.connections), 4)
 
     def test_cancelling_or_closing_ends_the_wait_at_the_node(self) -> None:
         client = self.make()

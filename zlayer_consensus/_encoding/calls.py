@@ -18,6 +18,8 @@ ANY_IN_JSON: Final = "*+json"
 """In place of an application's name: whichever the cluster runs, with calls and results in JSON."""
 WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 """How long the queries of a request may wait before they start. The rest of their timeouts is for their work."""
+NODE_HEADER: Final = b"x-zlayer-node"
+"""In a response that is not streamed: the id of the member. From it, a client learns that it is behind a balancer."""
 UNSET_OPTION: Final = "unset_fields"
 """The option of a request whose calls name the unset fields of models. It makes a member of 0.4 refuse the request."""
 MAX_CALLS: Final = 64

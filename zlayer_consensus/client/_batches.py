@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 from .._callers.waiting import Event, Waiter, wait
 from .._encoding.calls import (
     MAX_CALLS,
+    NODE_HEADER,
     PART,
     UNSET_OPTION,
     WAIT_HEADER,
@@ -316,7 +317,8 @@ class _Batch:
         self._unanswered = dict(enumerate(attempts))
         headers = {**attempts[0].request.headers, WAIT_HEADER: str(round(1000 * node_timeout(self._silence)))}
         request = Request("POST", f"/v1/calls{option}", encode_calls(calls), headers)
-        silence = self._silence + (WAIT_SECONDS if attempts[0].request.is_wait else 0)
+        is_wait = attempts[0].request.is_wait
+        silence = self._silence + (WAIT_SECONDS if is_wait else 0)
         rest: Response | PeerUnreachable
         try:
             rest = await self._caller.call(self._url, request, silence, max(0.0, deadline - now), self._received)
@@ -331,6 +333,8 @@ class _Batch:
             return
         self._on_end(self, rest if isinstance(rest, PeerUnreachable) else None)
         self._deliver()
+        if is_wait and isinstance(rest, Response) and isinstance(reply := attempts[0].outcome, CallResponse):
+            reply.node = rest.header(NODE_HEADER)
         if self._unanswered:
             if isinstance(rest, Response) and rest.status < 300:
                 rest = PeerUnreachable(self._url, NOT_A_NODE, sent=True)

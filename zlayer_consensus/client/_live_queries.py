@@ -1,4 +1,8 @@
-"""Waits for the results of live queries. Those of an event loop share two connections; a thread has one of its own."""
+"""Waits for the results of live queries. Those of an event loop share two connections; a thread has one of its own.
+
+Sharing needs a set of waits at one member. Behind a balancer, the next request may reach another one, so there each
+request has one wait, and depends on no earlier request.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +15,8 @@ from weakref import WeakValueDictionary
 
 from .._callers.retries import is_temporary
 from .._callers.timeouts import WAITING_FOR_RESULT
-from .._callers.waiting import Event, reply_margin, wait
-from .._encoding.calls import RESULT, Reply
+from .._callers.waiting import Event, Slots, reply_margin, wait
+from .._encoding.calls import RESULT, WAIT_SECONDS, Reply
 from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
 from .._read_sets import LiveResult
 from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError
@@ -30,12 +34,17 @@ _MANY_LOSSES: Final = 5
 _WARNING_SECONDS: Final = 600.0
 _REQUEST_BYTES: Final = 32 << 10
 _RECENT_SETS: Final = 8
+_MOVES, _MOVES_SECONDS = 3, 60.0
+"""An address is that of a balancer while it has led to another member so often in that time. A failover is one move."""
+_BALANCED_WAITS: Final = 200
+"""So many waits at a time have a connection to a balancer. With its defaults, nginx passes on 256."""
 
 
 class _Results(NamedTuple):
-    """The result of a call, and the member that has sent it."""
+    """The result of a call, after the URL and the id of the member that has sent it."""
 
     member: str
+    node: bytes
     set_id: bytes
     replies: list[WaitReply]
 
@@ -54,6 +63,16 @@ class LiveQueries:
         """Where new sets go; empty until it is chosen."""
         self._losses = 0
         self._warn_at = -math.inf
+        self._nodes: dict[str, bytes] = {}
+        """By URL, the id of the member that has responded last."""
+        self._moves = deque([-math.inf] * _MOVES, _MOVES)
+        """When that has last changed."""
+        self._slots = Slots(self.driver, _BALANCED_WAITS, "live queries")
+
+    @property
+    def is_balanced(self) -> bool:
+        """Whether requests to one address reach different members."""
+        return self.driver.seconds() < self._moves[0] + _MOVES_SECONDS
 
     async def next_result(self, query: bytes, known: bytes, timeout: float | None) -> LiveResult:
         """Return a result whose digest is not ``known``, from a state that has all writes before this call.
@@ -81,6 +100,8 @@ class LiveQueries:
     async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
         if (loop := self.driver.loop()) is None:
             reply = await self._wait_alone(Wait(0, query, known), end)
+        elif self.is_balanced:
+            reply = await self._wait_in_turn(Wait(0, query, known), end)
         else:
             if (own := self._sets.get(loop)) is None:
                 own = self._sets[loop] = _Set(self, loop)
@@ -92,10 +113,25 @@ class LiveQueries:
             raise CallResponse.of(Reply(0, reply.status, reply.data, 0), ()).error() or InternalError()
         return LiveResult(reply.digest, reply.data)
 
+    async def _wait_in_turn(self, own: Wait, end: float) -> WaitReply | None:
+        """Wait for the time of one poll, as soon as there is a connection to the balancer for that."""
+        since = self.driver.seconds()
+
+        async def poll(_seconds: float) -> WaitReply | None:
+            if self.driver.seconds() - since > WAIT_SECONDS / 2:
+                self._warn(
+                    f"live queries are late, because only {_BALANCED_WAITS} wait at a time behind a balancer; "
+                    "let it send all requests of a client to one member"
+                )
+            replies = (await self.send(Changes(b"", 0, [own], []), "", end)).replies
+            return replies[0] if replies else None
+
+        return await self._slots.run(poll, end - since)
+
     async def _wait_alone(self, own: Wait, end: float) -> WaitReply | None:
         """Wait in a set of its own. It outlasts a poll, because a new wait would start a slow evaluation over."""
         results = await self.send(Changes(b"", 0, [own], []), "", end)
-        while results.set_id and not results.replies and self._left(end) > _PAUSE_SECONDS:
+        while results.set_id and not results.replies and not self.is_balanced and self._left(end) > _PAUSE_SECONDS:
             results = await self.send(Changes(results.set_id, 0, [], []), results.member, end)
         return results.replies[0] if results.replies else None
 
@@ -112,7 +148,10 @@ class LiveQueries:
         finally:
             if results is None or results.member != member:
                 self._member = ""
-        if not results.set_id:
+        if self._nodes.setdefault(results.member, results.node) != results.node:
+            self._nodes[results.member] = results.node
+            self._moves.append(self.driver.seconds())
+        if not results.set_id and not (changes.set_id and self.is_balanced):
             self._losses += 1
             if self._losses >= _MANY_LOSSES:
                 await self.pause(f"{member} does not keep live queries; it may have reached its limit for watches", end)
@@ -122,14 +161,17 @@ class LiveQueries:
 
     async def pause(self, reason: object, end: float = math.inf) -> None:
         """Wait before the next attempt, and log why."""
+        self._warn(f"watch or wait_until keeps failing, and is retried: {reason}")
+        await wait(self.driver, max(0.0, min(_PAUSE_SECONDS, self._left(end))), self.driver.closed)
+
+    def _warn(self, text: str) -> None:
         if (now := self.driver.seconds()) >= self._warn_at:
             self._warn_at = now + _WARNING_SECONDS
-            self.driver.warn(f"watch or wait_until keeps failing, and is retried: {reason}")
-        await wait(self.driver, max(0.0, min(_PAUSE_SECONDS, end - now)), self.driver.closed)
+            self.driver.warn(text)
 
 
 def _parse(response: CallResponse) -> _Results:
-    return _Results(response.member, *decode_results(response.body))
+    return _Results(response.member, response.node, *decode_results(response.body))
 
 
 class _Waiting(NamedTuple):
@@ -159,7 +201,7 @@ class _Set:
         self._cancelled: list[int] = []
 
     async def wait(self, query: bytes, known: bytes, end: float) -> WaitReply | None:
-        """Return the reply to a new wait, or None if there is none in time."""
+        """Return the reply to a new wait, or None if there is none in time, or the set is given up."""
         driver, number = self._client.driver, next(self._numbers)
         own = self._waits[number] = _Waiting(Wait(number, query, known), end, Event())
         self._unsent[number] = None
@@ -221,7 +263,7 @@ class _Set:
             await self._call(Changes(set_id, self._collected, [], []), math.inf)
 
     async def _call(self, changes: Changes, end: float) -> None:
-        results = _Results("", b"", [])
+        results = _Results("", b"", b"", [])
         try:
             results = await self._client.send(changes, self._member, end)
             self._error = None
@@ -244,3 +286,6 @@ class _Set:
                 self._start_over()
         for reply in results.replies:
             self._end(reply.number, reply)
+        if not self._id and self._client.is_balanced:
+            for number in list(self._waits):
+                self._end(number, None)

@@ -107,10 +107,12 @@ class CallResponse(Response):
 
     :param parts: the parts of a large result that came before ``body``.
     :param log_index: the index of a command's entry.
+    :param node: for a call for live queries, the id of the member that has sent it; empty from version 0.4.
     """
 
     parts: Sequence[bytes] = ()
     log_index: int = 0
+    node: bytes = b""
 
     @classmethod
     def of(cls, reply: Reply, parts: Sequence[bytes]) -> CallResponse:

@@ -119,18 +119,6 @@ class ApplicationCalls:
 
         return self._live_query(client, data).addCallback(wait)
 
-    def _next_encoded(self, converted: tuple[Any, Hashable], known: bytes) -> Deferred[LiveResult]:
-        return self._node.serving.next_encoded(*converted, known)
-
-    async def first_true_result(self, client: Principal, data: bytes) -> bytes:
-        """Wait until an encoded query is true in this node's state; return its encoded result."""
-        converted, known = await self._live_query(client, data), b""
-        codec = self._types.result_codec(converted[0], large=True)
-        while True:
-            known, result = await self._next_encoded(converted, known)
-            if has_many_values(result) or codec.decode(result):
-                return result
-
     def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable, int]]:
         def convert() -> tuple[Any, Hashable, int]:
             query = self._decode(self._types.client_query_codec, data, "query")

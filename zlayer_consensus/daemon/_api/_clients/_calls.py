@@ -18,6 +18,7 @@ from ...._encoding.calls import (
     ANY_IN_JSON,
     CONTENT_TYPE,
     MAX_REPLY_BYTES,
+    NODE_HEADER,
     PART,
     RESULT,
     UNSET_OPTION,
@@ -56,7 +57,6 @@ _FRAME_SECONDS: Final = 0.01
 _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
-_HEADERS: Final = header_lines({b"Content-Type": CONTENT_TYPE.encode()})
 _LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WATCH: "wait"}
 
 CALLS: Final = Policy(
@@ -132,6 +132,7 @@ class CallsApi:
         self._admission = admission
         self._budget = admission.budget
         self._site = site
+        self._headers = header_lines({b"Content-Type": CONTENT_TYPE.encode(), NODE_HEADER: b"%d" % node.node_id})
         self._live = LiveQueryCalls(node, clock, admission)
 
     def serve(self, request: HttpRequest) -> Deferred[Response]:
@@ -151,7 +152,9 @@ class CallsApi:
         except ValueError as error:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
         create_stream = partial(self._streams.create, request, content_type=CONTENT_TYPE.encode())
-        replies = _Replies(len(calls), request.principal, create_stream, self._clock, self._budget, self._site)
+        replies = _Replies(
+            len(calls), request.principal, self._headers, create_stream, self._clock, self._budget, self._site
+        )
         groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
         for position, call in enumerate(calls):
             wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
@@ -286,6 +289,7 @@ class _Replies:
     """The replies to one batch that have not been written yet.
 
     :param count: the number of calls.
+    :param headers: of a response that is written as a whole.
     :param create_stream: is called if a frame has to be written before all calls have ended.
     """
 
@@ -293,6 +297,7 @@ class _Replies:
         self,
         count: int,
         client: Principal,
+        headers: bytes,
         create_stream: Callable[[], Stream],
         clock: IReactorTime,
         budget: TimeBudget,
@@ -305,6 +310,7 @@ class _Replies:
         self.calls: list[Deferred[Any]] = []
         """What has been started for the batch, and has to be cancelled if the response ends early."""
         self._client = client
+        self._headers = headers
         self._create_stream = create_stream
         self._clock = clock
         self._budget = budget
@@ -361,7 +367,7 @@ class _Replies:
             if due is not None:
                 due.callback(None)
         elif not self.unfinished:
-            self.response.callback(HttpResponse(200, _HEADERS, self._end()))
+            self.response.callback(HttpResponse(200, self._headers, self._end()))
         else:
             stream = self._create_stream()
             sending = self._sending = Deferred.fromCoroutine(self._send(stream))
