@@ -72,7 +72,7 @@ class InitTests(CliTestCase):
         )
 
     def test_application_option_must_have_the_form_module_colon_attribute(self) -> None:
-        self.assertIn("package.module:attribute", self.init("db1", "--application", "seats.py", exit_code=2))
+        self.assertIn("seats:YourClass", self.init("db1", "--application", "seats.py", exit_code=2))
 
     def test_operator_token_is_created_unless_another_client_can_administer(self) -> None:
         """A cluster that other machines can reach requires tokens, so one of them must allow administration."""

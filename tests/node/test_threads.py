@@ -55,8 +55,8 @@ class WrongThreadTests(NodeTestCase):
         before = node.metrics().last
         for each in (node, node.serving, node.raft_service):
             for name, function in inspect.getmembers(type(each), inspect.isfunction):
-                if inspect.isasyncgenfunction(function):  # it starts only when its first result is awaited
-                    self.assert_refused(next, getattr(each, name)(*required_arguments(function)).asend(None))
+                if name == "watch":  # it starts only when its first result is awaited
+                    self.assert_refused(anext(each.watch(*required_arguments(function))).send, None)
                 elif function.__module__.startswith("zlayer_consensus") and name[0] != "_" and name not in LOOKUPS:
                     self.assert_refused(getattr(each, name), *required_arguments(function))
         self.assert_refused(node.read_state, len, stale=True)
