@@ -15,6 +15,7 @@
   retries.
 - ``_config``, ``status``, ``errors``: settings, the status of a node, and all errors.
 - ``_encoding``, ``_read_sets``, ``_util``: serialization, what a live query has read, and small helpers.
+- ``_sizes``: the size of an application's value in memory.
 """
 
 from ._util.exports import lazy_exports

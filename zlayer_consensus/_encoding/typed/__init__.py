@@ -8,6 +8,7 @@ and for declared types. A state has :class:`StateCodec`, which works in slices.
 - ``_declared``, ``_forms``: from annotations to the objects that convert one type each.
 - ``_state``, ``_slices``: values of any size, in steps.
 - ``_json``: values as JSON.
+- ``_constraints``: what an annotation demands beyond its type.
 - ``_equality``, ``compare``: one encoding for equal values, and the comparison of a value with its copy.
 """
 
