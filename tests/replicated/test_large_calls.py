@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from math import inf
 from typing import Annotated, Any
+from unittest.mock import patch
 
 import cbor2
 from pydantic import AfterValidator, BaseModel
@@ -22,6 +23,7 @@ from zlayer_consensus._encoding.plain import make_container
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
 from zlayer_consensus.node._execution import _large_calls
+from zlayer_consensus.node._execution._runner import Runner
 
 MANY = 1100
 constructed: list[Any] = []
@@ -172,6 +174,14 @@ class ConversionTests(LargeCallCase):
         self.assertRaises(zc.ConversionError, self.cluster.result, hanging)
         self.cluster.result(patient)
         self.assertEqual(self.cluster.result(self.node.read_state(lambda basket: basket.count)), 1 + MANY)
+
+    def test_conversions_share_a_batch_and_one_that_hangs_fails_alone(self) -> None:
+        spend(0.1)  # so that the others gather behind the first
+        with patch.object(Runner, "start", autospec=True, side_effect=Runner.start) as start:
+            calls = [self.send("add", [{"note": note}]) for note in ("a", "b", "c", "slow", "d", "e")]
+            self.assertRaises(zc.ConversionError, self.cluster.result, calls.pop(3))
+            self.assertEqual([cbor2.loads(self.cluster.result(each))[0]["note"] for each in calls], [*"abcde"])
+        self.assertEqual(sum(each.args[1].method == "a constructor" for each in start.call_args_list), 3)
 
     def test_calls_that_wait_for_their_conversion_have_a_limit_and_end_with_the_node(self) -> None:
         self.patch(_large_calls, "_MAX_BYTES", 2 * MANY)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
+from functools import partial
 from traceback import FrameSummary
 from typing import Any, Final, TypeVar
 
@@ -21,6 +22,8 @@ T = TypeVar("T")
 
 _MAX_BYTES: Final = 16 << 20
 """If this much waits, further conversions are refused."""
+_BATCH_CALLS, _BATCH_SECONDS = 128, 0.01
+"""A batch ends at one of these limits."""
 
 
 class _Conversion(Deferred[Any]):
@@ -28,8 +31,8 @@ class _Conversion(Deferred[Any]):
 
     def __init__(self, function: Callable[[], object], size: int, timeout: float, deadline: float) -> None:
         super().__init__()
-        self.function: Callable[[], object] | None = function
-        """None once it has left the queue, since its deadline keeps this object for a while."""
+        self.function = function
+        """Deleted when it is no longer needed, since its deadline keeps this object for a while."""
         self.size = size
         self.timeout = timeout
         self.deadline = deadline
@@ -40,7 +43,7 @@ class _Conversion(Deferred[Any]):
 
 
 class LargeCalls(Part):
-    """Runs one conversion at a time."""
+    """Runs one conversion at a time. Those that wait go to the worker together, since each transfer is costly."""
 
     def __init__(self, node: NodeContext, deadlines: Deadlines) -> None:
         super().__init__(node)
@@ -49,7 +52,7 @@ class LargeCalls(Part):
         self._timer = Timer(node.clock, self._next)
         self._queue: deque[_Conversion] = deque()
         self._bytes = 0
-        self._running: _Conversion | None = None
+        self._running: list[_Conversion] = []
 
     def run(self, function: Callable[[], T], size: int, timeout: float) -> Deferred[T]:
         """Call a function that converts so many bytes.
@@ -69,46 +72,51 @@ class LargeCalls(Part):
         if pause := self._runner.pause():
             self._timer.start(pause)
             return
-        while self._queue and self._running is None:
-            conversion = self._queue.popleft()
-            function, conversion.function = conversion.function, None
-            self._bytes -= conversion.size
-            if function is None or conversion.called:
-                continue
-            if self._runner.hanging_methods():  # each further one would take another thread
-                conversion.errback(Overloaded("conversions that hang", 1))
-            else:
-                self._running = conversion
-                self._start(function)
+        if self._running:
+            return
+        taken = [self._queue.popleft() for _ in range(min(len(self._queue), _BATCH_CALLS))]
+        self._bytes -= sum(each.size for each in taken)
+        self._running = taken
+        if taken and self._runner.hanging_methods():  # each further one would take another thread
+            self._ended([Failure(Overloaded("conversions that hang", 1))] * len(taken))
+        elif taken:
+            job, outcomes = Job(), list[object]()
+            job.method = "a constructor"
+            steps = self._steps(job, [None if each.called else each.function for each in taken], outcomes)
+            self._runner.start(job, steps, partial(self._ended, outcomes), partial(self._timed_out, outcomes))
 
-    def _start(self, function: Callable[[], object]) -> None:
-        outcomes: list[object] = []
-
-        def steps() -> Iterator[None]:
+    def _steps(self, job: Job, functions: list[Callable[[], object] | None], outcomes: list[object]) -> Iterator[None]:
+        end = self._clock.seconds() + _BATCH_SECONDS
+        for function in functions:
             try:
-                outcomes.append(function())
+                outcome = None if function is None else function()
             except Exception:
-                outcomes.append(Failure())
+                outcome = Failure()
             except BaseException as error:  # also SystemExit: it must not end the thread
-                outcomes.append(Failure(ConversionError("call", "declared", type(error).__name__)))
+                outcome = Failure(ConversionError("call", "declared", type(error).__name__))
             yield
+            outcomes.append(outcome)
+            if job.is_revoked or self._clock.seconds() >= end:
+                return
 
-        job = Job()
-        job.method = "a constructor"
-        self._runner.start(job, steps(), lambda: self._ended(outcomes[0]), self._timed_out)
-
-    def _timed_out(self, _stack: list[FrameSummary]) -> None:
+    def _timed_out(self, outcomes: list[object], _stack: list[FrameSummary]) -> None:
         problem = str(time_limit_error(self._config.method_timeout, ""))
-        self._ended(Failure(ConversionError("call", "declared", problem)))
+        self._ended([*outcomes, Failure(ConversionError("call", "declared", problem))])
 
-    def _ended(self, outcome: object) -> None:
-        conversion, self._running = self._running, None
+    def _ended(self, outcomes: list[object]) -> None:
+        """Pass on the outcomes of the first conversions of the batch, and put the others back."""
+        batch, self._running = self._running, []
+        self._queue.extendleft(reversed(rest := batch[len(outcomes) :]))
+        self._bytes += sum(each.size for each in rest)
         self._timer.start(0)
-        if conversion is not None and not conversion.called:
-            conversion.callback(outcome)
+        for conversion, outcome in zip(batch, outcomes, strict=False):
+            del conversion.function
+            if not conversion.called:
+                conversion.callback(outcome)
+        outcomes.clear()  # the runner keeps this list until its next job
 
     def stop(self) -> None:
         """Fail all conversions with ``NodeStopped``."""
         self._runner.stop()
-        waiting, self._running, self._queue = [*filter(None, [self._running]), *self._queue], None, deque()
+        waiting, self._running, self._queue = [*self._running, *self._queue], [], deque()
         end_all(waiting, Failure(NodeStopped(self._lifecycle.cause)))
