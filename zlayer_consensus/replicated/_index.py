@@ -115,7 +115,7 @@ class DeclaredIndex(NamedTuple):
         low, high = prefix, prefix + END
         if start is not None:
             bound = _bound_of(columns[len(equal)], start)
-            low, high = prefix + bound, prefix + bound[:1] + END
+            low, high = prefix + bound, prefix + bytes([bound[0] + 1])  # up to the next kind
         if stop is not None:
             bound = _bound_of(columns[len(equal)], stop)
             low, high = max(low, prefix + bound[:1]), min(high, prefix + bound)
@@ -138,7 +138,7 @@ class DeclaredIndex(NamedTuple):
 
 
 def _value_of(column: Column, value: object) -> bytes:
-    if not (data := sortable(value)).startswith(column.starts):
+    if not column.can_equal(value, data := sortable(value)):
         raise TypeError(f"{column.name} is {column.type_name}, and cannot equal {shown(value)}")
     return data
 

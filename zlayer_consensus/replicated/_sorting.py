@@ -17,19 +17,6 @@ END: Final = b"\xff"
 """Greater than every result of :func:`sortable`."""
 _NONE, _NUMBER, _NAN, _TEXT, _BYTES, _UUID, _DATE, _NAIVE, _AWARE, _DURATION = (bytes([n]) for n in range(10))
 """The kinds of values. Python can order the values of one kind, except for None and NaN."""
-_KINDS: Final = {
-    "None": (_NONE,),
-    "bool": (_NUMBER,),
-    "int": (_NUMBER,),
-    "float": (_NUMBER, _NAN),
-    "Decimal": (_NUMBER, _NAN),
-    "str": (_TEXT,),
-    "bytes": (_BYTES,),
-    "UUID": (_UUID,),
-    "date": (_DATE,),
-    "datetime": (_NAIVE, _AWARE),
-    "timedelta": (_DURATION,),
-}
 _MINUS_INFINITY, _NEGATIVE, _ZERO, _POSITIVE, _INFINITY = (_NUMBER + bytes([n]) for n in range(5))
 _INVERTED: Final = bytes(reversed(range(256)))
 _MICROSECOND: Final = dt.timedelta(microseconds=1)
@@ -98,6 +85,22 @@ def _magnitude(exponent: int, digits: bytes) -> bytes:
     return (exponent + (1 << 63)).to_bytes(8) + digits.rstrip(b"0") + b"\0"
 
 
+_STARTS: Final = {
+    "None": (_NONE,),
+    "bool": (sortable(False), sortable(True)),
+    "int": (_NUMBER,),
+    "float": (_NUMBER, _NAN),
+    "Decimal": (_NUMBER, _NAN),
+    "str": (_TEXT,),
+    "bytes": (_BYTES,),
+    "UUID": (_UUID,),
+    "date": (_DATE,),
+    "datetime": (_NAIVE, _AWARE),
+    "timedelta": (_DURATION,),
+}
+"""For each type, how the sortable bytes of its values start."""
+
+
 class Column(NamedTuple):
     """An attribute, or a part of the key, by which an index sorts.
 
@@ -109,6 +112,16 @@ class Column(NamedTuple):
     type_name: str
     starts: tuple[bytes, ...]
     default: bytes
+
+    def can_equal(self, value: object, data: bytes) -> bool:
+        """Return whether an item can have a value, whose sortable bytes are ``data``."""
+        if not data.startswith(self.starts):
+            return False
+        if _NAN in self.starts or _NUMBER not in self.starts:  # its numbers are not those of int
+            return True
+        if isinstance(value, Decimal):
+            return value.is_finite() and value == value.to_integral_value()
+        return not isinstance(value, float) or value.is_integer()
 
 
 def columns_of(shape: Shape, attributes: tuple[str, ...], declared: Mapping[str, Column]) -> list[Column]:
@@ -150,8 +163,8 @@ def _starts(shape: Shape, at: int) -> tuple[bytes, ...]:
         return tuple(map(_encoded, rest[0].values()))
     if kind == "optional":
         return _NONE, *_starts(shape, rest[0])
-    if kind == "union" and not rest[1] and _KINDS.keys() >= set(rest[0]):
-        return tuple(start for name in rest[0] for start in _KINDS[name])
+    if kind == "union" and not rest[1] and _STARTS.keys() >= set(rest[0]):
+        return tuple(start for name in rest[0] for start in _STARTS[name])
     raise TypeError
 
 

@@ -6,7 +6,7 @@ import decimal
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum
+from enum import Enum, StrEnum
 from math import inf
 from typing import Any, Literal, assert_type
 from uuid import UUID
@@ -21,7 +21,7 @@ from zlayer_consensus._read_sets import ReadSet
 from zlayer_consensus.replicated import _index
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
-from ._kit import Member, Scripted, execute
+from ._kit import CONTEXT, Member, Scripted, execute
 
 
 @dataclass
@@ -80,6 +80,37 @@ def test_values_are_in_the_order_of_python_before_and_after_they_are_stored(kind
     lookups = "r = list(self.find())\nfor value in self.VALUES: r += self.find(value)"
     fill = "for n, value in enumerate(self.VALUES): self.items[-n] = self.ITEM(value)"
     assert member.run(f"{fill}\n{lookups}") == member.ask(lookups) == repr(keys * 2)
+
+
+@pytest.mark.parametrize("kind", _ASCENDING, ids=str)
+def test_stop_and_start_divide_all_values_at_each_of_them(kind: Any) -> None:
+    cls, values = _with_value(kind), [each for each in _ASCENDING[kind] if each is not None]
+    app, keys = cls(dict(enumerate(map(cls.ITEM, values)))), list(range(len(values)))
+    for at, value in enumerate(values):
+        assert (list(app.find(stop=value)), list(app.find(start=value))) == (keys[:at], keys[at:])
+
+
+class Color(StrEnum):
+    RED = "red"
+
+
+@pytest.mark.parametrize(("own", "equal"), [(Decimal(5), 5), (Color.RED, "red"), ("red", Color.RED)])
+def test_lookup_returns_the_own_key_of_an_item_that_was_changed_through_an_equal_one(own: Any, equal: Any) -> None:
+    kind: Any = type(own)
+    member = Member(_class(dict[kind, Card], "room", OWN=own, EQUAL=equal))
+    member.run("self.items[self.OWN] = Card(1)")
+    lookup = "r = list(self.find(2))"
+    assert member.run(f"self.items[self.EQUAL].room = 2; {lookup}") == member.ask(lookup) == repr([own])
+
+
+def test_whole_numbers_and_bools_are_found_only_by_values_that_can_equal_them() -> None:
+    board = Board({1: Card(5)})
+    assert board.by_room(5.0) == board.by_room(Decimal("5.00")) == board.by_room(start=4.5, stop=inf) == board.cards
+    for value in (5.5, Decimal("5.5"), inf, Decimal("Infinity")):
+        with pytest.raises(TypeError, match="room is int, and cannot equal"):
+            board.by_room(value)
+    with pytest.raises(TypeError, match="value is bool, and cannot equal 2"):
+        _with_value(bool)().find(2)
 
 
 def test_plain_instance_returns_its_own_items_and_a_bound_leaves_out_none() -> None:
@@ -215,6 +246,15 @@ def test_page_decodes_only_its_items_and_is_woken_only_by_those_and_by_new_ones_
         member.machine.report_writes(written := set[int]())
         member.run(script)
         assert bool(written & reads.parts) == wakes, script
+
+
+def test_large_items_leave_an_index_in_a_thread_since_they_have_to_be_decoded() -> None:
+    member = Member(Board)
+    for key in range(13):
+        member.run(f"self.cards[{key}] = Card(0, tags=['x' * 1_000_000])")
+    removal = member.evaluate(Board.run("for key in range(12): del self.cards[key]"))
+    assert member.machine.apply([removal.changes], CONTEXT) is not None
+    assert member.ask("r = list(self.by_room(0))") == "[12]"
 
 
 def test_command_that_checks_before_each_write_does_not_sort_its_earlier_items_again(monkeypatch: Any) -> None:

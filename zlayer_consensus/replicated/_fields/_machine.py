@@ -27,7 +27,7 @@ from ._pages import Pages
 from ._read_sets import RecordingStore, written_by
 from ._shapes import Difference, Fit
 from ._stand_in import Cache
-from ._store import RECORDS, SHAPE, Change, Store, decode_changes, encode_change, is_one_change
+from ._store import BYTES_PER_ITEM, RECORDS, SHAPE, Change, Store, decode_changes, encode_change, is_one_change
 from ._view import Access
 from ._workspace import FieldsWorkspace, additions
 
@@ -35,8 +35,6 @@ _MAGIC: Final = b"zfields\x01"
 _CHUNK_BYTES: Final = 256 << 10
 _MANY_ITEMS: Final = 10_000
 """Changing more items could block the event loop, so that is done on a copy, in a thread."""
-_BYTES_PER_ITEM: Final = 1 << 10
-"""So many bytes take about as long as one more item."""
 _INDEXED_PER_STEP: Final = 100
 """Indexing so many small items takes about a millisecond."""
 _DIGEST_BYTES: Final = 16
@@ -127,7 +125,7 @@ class FieldsMachine(ClassMachine):
     def _apply(self, changes: list[bytes], records: list[RecordChange]) -> Deferred[None] | None:
         store, rest = self._store, chain.from_iterable(map(decode_changes, changes))
         decoded: list[Change] = []
-        work = sum(map(len, changes)) // _BYTES_PER_ITEM
+        work = sum(map(len, changes)) // BYTES_PER_ITEM
         while work <= _MANY_ITEMS:
             if (change := next(rest, None)) is None:
                 if self._written is not None:
@@ -156,9 +154,7 @@ class FieldsMachine(ClassMachine):
         """See :meth:`IEvaluatingMachine.build_indexes`."""
         for name, indexes in self._store.indexes.items():
             if indexes.missing:
-                table = self._store.fields[name]
-                work_per_item = 1 + self._store.size_of(name) // (len(table) + 1) // _BYTES_PER_ITEM
-                indexes.build(table, max(1, _INDEXED_PER_STEP // work_per_item))
+                indexes.build(self._store.fields[name], max(1, _INDEXED_PER_STEP // self._store.work_to_decode(name)))
                 return
 
     # Reads

@@ -24,6 +24,8 @@ _LENGTH_BYTES: Final = 4
 _SIMPLE: Final = frozenset((str, bytes, bool, type(None)))
 _MOVES_PER_ITEM: Final = 32
 """Moving so many items of a sequence takes about as long as adding one."""
+BYTES_PER_ITEM: Final = 1 << 10
+"""So many bytes take about as long as one more item."""
 _WORK_PER_INDEX: Final = 4
 """For each of its indexes, changing an item counts as changing so many more."""
 _OVERHEAD: Final = 8
@@ -217,7 +219,11 @@ class Store:
         if change[1] not in self.indexes:
             return count_items(change)
         items = len(self.fields.get(change[1], ())) if change[0] == SHAPE else count_items(change)
-        return items * (1 + _WORK_PER_INDEX * len(self.indexes[change[1]].declared))
+        return items * (self.work_to_decode(change[1]) + _WORK_PER_INDEX * len(self.indexes[change[1]].declared))
+
+    def work_to_decode(self, name: str) -> int:
+        """Return the work of decoding an average item of a field. An index does that also to remove the item."""
+        return 1 + self.size_of(name) // (len(self.fields.get(name, ())) + 1) // BYTES_PER_ITEM
 
     def copy(self, with_indexes: bool = True) -> Store:
         """Return a store that can be changed independently. The items are shared, since they are immutable."""

@@ -243,7 +243,15 @@ class DictField(_Table, MutableMapping[Any, Any]):
             stored = ((entry, reader.key(key)) for entry, key in stored)
         untouched = (each for each in stored if each[1] not in gone and each[1] not in used)
         # Any item that was handed out may have been changed in place.
-        return merge(untouched, lookup.select(used), lookup.select(self._new), reverse=lookup.reverse)
+        found = merge(untouched, lookup.select(used), lookup.select(self._new), reverse=lookup.reverse)
+        return ((entry, key if key in self._new else self._own_key(key)) for entry, key in found)
+
+    def _own_key(self, key: Any) -> Any:
+        """Return a stored key as iteration does. A call may have used an equal one, such as 5 for ``Decimal(5)``."""
+        if not self._reader.codec.has_plain_keys:
+            return self._reader.key(self._base.stored_key(key))
+        probe = _Probe(key)
+        return probe.key if probe in self._base else key
 
     def get(self, key: Any, default: Any = None, /) -> Any:
         """Return the item of a key, or the default."""
