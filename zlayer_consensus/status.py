@@ -172,7 +172,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param non_additive: those of them that are not additive.
     :param is_migrating: whether this member is running them now.
     :param unfit: why the member runs no methods until somebody acts, such as the error of a migration; or empty.
-    :param can_lead: whether the member is fit, has disk space, and is not stopping.
+    :param can_lead: whether the member is fit, has disk space and its indexes, and is not stopping.
     :param damage: what is wrong with the member's database, or empty. It then leads only if no sound voter can.
     :param unused_fields: the fields that are still stored, although the release that runs commands lacks them.
     :param migration_seconds: for how long this member has been running its migrations.
@@ -370,7 +370,8 @@ class Status(Struct, frozen=True, kw_only=True):
         trusted. A node that is being made a voter is ready once it votes.
     :param not_ready: a human-readable reason why the node is not ready; empty if it is ready.
     :param problems: what is wrong at this node, and what to do about it.
-    :param recovered: whether all entries are applied that were known to be committed at the start.
+    :param recovered: whether all entries are applied that were known to be committed at the start, and the
+        state is checked and indexed.
     :param replacing: whether the application has no state, because a leader's snapshot is being installed.
     :param stopped: whether the node has stopped, or is about to.
     :param role: ``learner``, ``follower``, ``pre-candidate``, ``candidate`` or ``leader``.

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
+
+from prometheus_client.core import GaugeMetricFamily
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import ClassTestCase
+from tests.kits.simulated_nodes.classes import ClassTestCase, spend
+from zlayer_consensus.daemon._api._monitoring._reports import Reports
 from zlayer_consensus.errors import TransferFailed
 from zlayer_consensus.node import ChunkSizes
 
@@ -38,12 +42,16 @@ class Indexed(Plain, name="board"):
     def keys(self, room: int) -> list[int]:
         return list(self.by_room(room))
 
+    @zc.query
+    def slow(self) -> None:
+        spend(4)
+
 
 class IndexBuilderTests(ClassTestCase):
     chunk_sizes = ChunkSizes(encode_step_seconds=3.0)  # so that 400 items take 12 s
 
-    def fill(self, kind: type, *ids: int) -> zc.ConsensusNode:
-        if (first := self.start(kind, *ids)).node_id != 1:
+    def fill(self, kind: type, *ids: int, **settings: Any) -> zc.ConsensusNode:
+        if (first := self.start(kind, *ids, **settings)).node_id != 1:
             self.cluster.run(1)
             self.cluster.result(first.transfer_leadership(1))
         self.propose(Plain.put(list(range(400)), 0))
@@ -121,3 +129,27 @@ class IndexBuilderTests(ClassTestCase):
         self.assertEqual(learner.metrics().not_ready, _BUILDING)
         self.ready(learner)
         self.assertEqual(len(self.query(Plain.keys(0), learner)), 400)
+
+    def test_metrics_of_the_application_are_left_out_while_a_lookup_would_block_the_event_loop(self) -> None:
+        self.fill(Indexed, 1)
+        reports = Reports(node := self.restart(1))
+        reports.collectors.append(lambda board: [GaugeMetricFamily("cards", "", len(board.by_room(0)))])
+        self.cluster.run(4)
+        self.assertEqual(list(reports.metrics(node.metrics(), set())), [])
+        self.ready(node)
+        self.assertEqual([each.samples[0].value for each in reports.metrics(node.metrics(), set())], [400])
+
+    def test_query_that_is_queued_when_a_snapshot_arrives_waits_for_the_indexes(self) -> None:
+        leader = self.fill(Indexed, 1, 2, 3, max_in_snapshot_log_to_keep=0)
+        self.cluster.isolate(builder := self.cluster.nodes[2])
+        self.cluster.run(10)  # until the leader has given up what it had sent
+        self.propose(Plain.put([0], 1))
+        self.cluster.result(leader.snapshot())
+        self.cluster.network.heal()
+        slow = builder.query(Indexed.slow(), stale=True)
+        queued = builder.query(Plain.keys(1), stale=True, timeout=30)
+        self.cluster.result(slow)
+        self.assertEqual(builder.metrics().not_ready, _BUILDING)
+        self.cluster.run(1)
+        self.assertNoResult(queued)
+        self.assertEqual(self.cluster.result(queued), [0])

@@ -68,7 +68,7 @@ class EvaluatingProcessor(CommandProcessor):
             needs_time=machine.waits_for_cluster_time,
         )
         self.tasks = Tasks(node, core, state, machine, self.release, parts.submit)
-        self._pausing = PausingQueries(node, parts.pauses, parts.deadlines, counts, self._ran)
+        self._pausing = PausingQueries(node, state, parts.pauses, parts.deadlines, counts, self._ran)
         self._threaded = ThreadedQueries(node, parts.deadlines, counts)
 
     # Commands

@@ -20,7 +20,7 @@ from .._base._problems import TOO_MANY_QUERIES
 from .._execution._method_counts import SLOW_SECONDS, MethodCounts
 from .._execution._queries import QueryCall
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
-from .._state._applied import SLICE_SECONDS
+from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._pauses import ApplyPauses
 from ._backlog import Backlog
 from ._interfaces import QUERY_THREADS, PausingQuery
@@ -101,12 +101,14 @@ class PausingQueries(Part):
     def __init__(
         self,
         node: NodeContext,
+        state: AppliedState,
         pauses: ApplyPauses,
         deadlines: Deadlines,
         counts: MethodCounts,
         ran: Callable[[QueryCall, BaseException | None, list[FrameSummary] | None], BaseException | None],
     ) -> None:
         super().__init__(node)
+        self._state = state
         self._pauses = pauses
         self._deadlines = deadlines
         self._counts = counts
@@ -137,6 +139,9 @@ class PausingQueries(Part):
     def _start(self) -> None:
         if pause := self._runner.pause():
             self._timer.start(pause)
+            return
+        if self._state.why_unreadable:  # a snapshot has arrived since they were asked, and is not indexed yet
+            self._timer.start(self._config.heartbeat_interval)
             return
         queue, room = self._backlog.queue, self._batch_size
         while queue and room:

@@ -168,9 +168,7 @@ class SnapshotBuilder(Part):
             return
         if members_differ:
             reason = "the members' states differ"
-        elif self._applied.why_unreadable:
-            reason = "it has not checked its state yet"
-        elif reason := self._processor.why_no_snapshot():
+        elif reason := self._applied.why_unreadable or self._processor.why_no_snapshot():
             pass
         else:
             try:

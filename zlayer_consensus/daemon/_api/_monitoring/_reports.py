@@ -79,7 +79,8 @@ class Reports:
         """Return what a function yields for the state; nothing if it fails, or if the node has no state now."""
         if not status.incarnation or status.replacing or status.stopped:
             return []
-        if (release := status.release) is not None and not release.may_read:
+        # Until a class has recovered, its indexes may be incomplete, and a lookup would block the event loop.
+        if (release := status.release) is not None and not (release.may_read and status.recovered):
             return []
         found: list[_T] = []
 
