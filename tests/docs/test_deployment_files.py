@@ -66,11 +66,14 @@ kubectl() {
         apply*) echo apply; code=$after ;;
         *undo*) echo undo ;;
         rollout*) return $is_stuck ;;
+        get*) printf 'pod/zconsensus-%s\\n' 0 1 2 ;;
+        wait*zconsensus-$down*) return 1 ;;
+        wait*) ;;
         *--json) echo "$release"; return $code ;;
         *) return $code ;;
     esac
 }
-code=$1 after=$2 is_stuck=$3 release=$4
+code=$1 after=$2 is_stuck=$3 release=$4 down=$5
 . "$0"
 """
 
@@ -81,6 +84,7 @@ code=$1 after=$2 is_stuck=$3 release=$4
         pytest.param(0, 0, False, {}, (0, "apply"), id="good"),
         pytest.param(9, 0, False, {}, (0, "apply"), id="fix"),
         pytest.param(14, 0, False, {}, (14,), id="member down"),
+        pytest.param(0, 14, True, {"failure": "bug"}, (1, "apply"), id="failed, and another member down"),
         pytest.param(0, 0, True, {}, (1, "apply"), id="slow"),
         pytest.param(0, 9, True, {"failure": "bug"}, (1, "apply", "undo"), id="failed"),
         pytest.param(0, 9, False, {"failure": "bug"}, (1, "apply", "undo"), id="failed but ready"),
@@ -92,7 +96,16 @@ code=$1 after=$2 is_stuck=$3 release=$4
 def test_rollout_goes_back_only_from_a_failed_release_to_one_that_works(
     before: int, after: int, is_stuck: bool, release: dict[str, Any], expected: tuple[object, ...]
 ) -> None:
+    assert roll_out(before, after, is_stuck, release, down=1) == expected
+
+
+def test_rollout_ships_a_fix_while_only_the_pod_that_it_replaces_first_is_down() -> None:
+    assert roll_out(14, 0, False, {}, down=2) == (0, "apply")
+
+
+def roll_out(before: int, after: int, is_stuck: bool, release: dict[str, Any], down: int) -> tuple[object, ...]:
+    """Return the script's exit code and its actions. ``down`` is the pod for which ``status`` may exit with 14."""
     reported = msgspec.json.encode(ReleaseStatus("id", **release)).decode()
-    arguments = map(str, [DEPLOY / "rollout.sh", before, after, int(is_stuck), reported])
+    arguments = map(str, [DEPLOY / "rollout.sh", before, after, int(is_stuck), reported, down])
     done = subprocess.run(["sh", "-c", KUBECTL, *arguments], capture_output=True, text=True, check=False)
-    assert (done.returncode, *done.stdout.split()) == expected
+    return done.returncode, *done.stdout.split()
