@@ -6,12 +6,15 @@ import importlib
 import shutil
 import sys
 from collections.abc import Mapping
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import ModuleType
 from unittest.mock import patch
 
 import pytest
 
 from zlayer_consensus.replicated._definition import Definition
+from zlayer_consensus.replicated._sources import imported_sources
 
 FILES = {
     "kiosk/__init__.py": "",
@@ -75,3 +78,13 @@ def test_release_does_not_depend_on_the_program_the_line_ends_or_an_archive(tmp_
     assert source_hash(tmp_path / "zipped", FILES, zipped=True) == expected
     windows = {name: text.replace("\n", "\r\n") for name, text in FILES.items()}
     assert source_hash(tmp_path / "windows", windows) == expected
+
+
+@pytest.mark.parametrize("name", ["serve.py", "serve", "serve.v2.py"])
+def test_imports_of_a_script_are_found_whatever_its_name(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_text("import models", encoding="utf-8")
+    (tmp_path / "models.py").write_text("RATE = 1", encoding="utf-8")
+    script = ModuleType("__main__")
+    script.__file__ = str(tmp_path / name)
+    script.__loader__ = SourceFileLoader("__main__", script.__file__)
+    assert imported_sources(script) == {"models": "RATE = 1"}

@@ -32,11 +32,16 @@ def imported_sources(module: ModuleType) -> dict[str, str]:
     # A script has no spec, and imports from the folder of its real file.
     file = Path(path).absolute() if module.__spec__ else Path(path).resolve()
     start = module.__spec__.name if module.__spec__ else file.stem
-    root = file.parent
-    for _ in range(start.count(".") + (file.stem == "__init__")):
+    own_package, root = module.__spec__ and module.__spec__.parent, file.parent
+    for _ in own_package.split(".") if own_package else ():
         root = root.parent
     is_own = _own_files(root, file.relative_to(root).as_posix())
-    sources, seen, unread = {}, {start}, [start]
+    # The name of a script's file need not be that of a module.
+    try:
+        unread = list(_imported_names(decode_source(read(path)), own_package or "") - {start})
+    except (SyntaxError, ValueError):  # it is compiled
+        return {}
+    sources, seen = {}, {start, *unread}
     while unread:
         name = unread.pop()
         stem = name.replace(".", "/")
@@ -47,7 +52,7 @@ def imported_sources(module: ModuleType) -> dict[str, str]:
                     found = _imported_names(sources[name], package) - seen
                     seen |= found
                     unread += found
-    return {name: sources[name] for name in sorted(sources) if name != start}
+    return {name: sources[name] for name in sorted(sources)}
 
 
 def _own_files(root: Path, own: str) -> Callable[[str], bool]:
