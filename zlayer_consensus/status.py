@@ -188,8 +188,8 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param is_stale: whether it lacks any migration of the leading release, and has never led. If it has to take over,
         it stays stale until all voters have it.
     :param adds: if so, its methods and fields that the leading release does not have.
-    :param resembles_leading: whether it differs from the leading release only in its source or label. A learner with
-        such a release reports the ``number`` of the leading one, unless its own is lower or has failed.
+    :param resembles: the latest release, up to the leading one, from which it differs only in source or label; or 0. A
+        learner reports that as its ``number``, unless its own release has failed, or is at most ``leading``.
     :param unknown_methods: if it has led before, its methods that the leading release does not have.
     :param migrated: its non-additive migrations that have run since the last release that has passed. If there are any,
         going back to that one is not safe.
@@ -220,7 +220,7 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     lacks: tuple[str, ...] = ()
     is_stale: bool = False
     adds: tuple[str, ...] = ()
-    resembles_leading: bool = False
+    resembles: int = 0
     seeks_leader: bool = False
     non_additive: tuple[str, ...] = ()
     unknown_methods: tuple[str, ...] = ()

@@ -21,9 +21,8 @@ from ._draft import Draft, Workspace
 from ._methods import DEFAULT_CONCURRENCY, Task
 from ._records import (
     LEADING,
-    MIGRATION,
     MIGRATIONS,
-    RELEASE,
+    OVERWRITTEN,
     SCHEDULE,
     TASK,
     RecordChange,
@@ -32,7 +31,7 @@ from ._records import (
     split_changes,
     task_id,
 )
-from ._releases import Release, judge, verdicts_in, was_accepted
+from ._releases import Release, judge, verdicts_in
 from ._running import RUNNING, Running
 from ._schedules import NEVER_MS
 from ._tasks import DueTask
@@ -166,7 +165,7 @@ class ClassMachine(ABC):
         return self._update(records) if applying is None else applying.addCallback(lambda _: self._update(records))
 
     def _update(self, changes: list[RecordChange]) -> Deferred[None] | None:
-        if self._written is not None and any(key.startswith((LEADING, MIGRATION, RELEASE)) for key, _ in changes):
+        if self._written is not None and any(key.startswith((LEADING, OVERWRITTEN)) for key, _ in changes):
             self._wrote()  # they decide which fields a release can use, and which members serve clients
         if len(changes) <= _MANY_RECORDS:
             self.records.update(changes)
@@ -217,7 +216,7 @@ class ClassMachine(ABC):
 
     def was_accepted(self, method: str, call: bytes, is_query: bool) -> bool:
         """See :meth:`IEvaluatingMachine.was_accepted`."""
-        return was_accepted(self.records.releases, method, call, is_query)
+        return self._code.was_accepted(self.records.releases, method, call, is_query)
 
     def next_due(self, context: ApplyContext) -> int | None:
         """See :meth:`IEvaluatingMachine.next_due`."""

@@ -75,15 +75,14 @@ class Release:
             non_additive=tuple(name for name in pending if name in definition.non_additive),
             unknown_methods=self._unknown_methods(known) if number else (),
             migrated=self._migrated(known),
-            resembles_leading=self._resembles(known, leading.number),
+            resembles=self._resembled(known, leading.number),
         )
 
-    def _resembles(self, known: Mapping[bytes, bytes], number: int) -> bool:
-        """Return whether the release with a number is another one that declares the same."""
+    def _resembled(self, known: Mapping[bytes, bytes], leading: int) -> int:
+        """Return the highest number, up to the leading one, of another release that declares the same; or 0."""
         prefix = RELEASE + self._definition.declared_hash.encode()
-        return any(
-            key.startswith(prefix) and key != self._key and int.from_bytes(known[key]) == number for key in known
-        )
+        numbers = (int.from_bytes(known[key]) for key in known if key.startswith(prefix) and key != self._key)
+        return max((each for each in numbers if each <= leading), default=0)
 
     def lacks(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
         """Return the non-additive migrations of the leading release that this one lacks."""
@@ -153,6 +152,17 @@ class Release:
         former = {name: [name in commands, shape] for name, (shape, _) in _map_in(known, CALLS).items()}
         return {name: each for name, each in former.items() if each != own.get(name)}
 
+    def was_accepted(self, known: Mapping[bytes, bytes], method: str, call: bytes, is_query: bool) -> bool:
+        """See :meth:`IEvaluatingMachine.was_accepted`."""
+        types, is_large = self._definition.types, len(call) > _MAX_CHECKED_BYTES
+        if (former := _map_in(known, FORMER_CALLS).get(method)) is not None:
+            was_command, shape = former
+            return not call or (was_command != is_query and (is_large or has_shape(call, shape)))
+        if is_large or method not in types.slow_calls or method not in types.call_shapes:
+            return False
+        # With the right types, the constructor of an argument has raised, although that of the caller has not.
+        return (method in types.key_shapes) != is_query and has_shape(call, types.call_shapes[method][0])
+
     def is_rollback(self, known: Mapping[bytes, bytes]) -> bool:
         """Return whether any non-additive migration has run that this release lacks."""
         return any(key.startswith(OVERWRITTEN) and key[1:].decode() not in self._definition.migrations for key in known)
@@ -165,14 +175,6 @@ class Release:
 
 def _map_in(known: Mapping[bytes, bytes], key: bytes) -> dict[str, Any]:
     return cbor.loads(known[key]) if key in known else {}
-
-
-def was_accepted(known: Mapping[bytes, bytes], method: str, call: bytes, is_query: bool) -> bool:
-    """See :meth:`IEvaluatingMachine.was_accepted`."""
-    if (former := _map_in(known, FORMER_CALLS).get(method)) is None:
-        return False
-    was_command, shape = former
-    return not call or (was_command != is_query and (len(call) > _MAX_CHECKED_BYTES or has_shape(call, shape)))
 
 
 def verdicts_in(known: Mapping[bytes, bytes]) -> Verdicts:

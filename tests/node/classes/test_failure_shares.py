@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -78,6 +79,26 @@ class BrokenSchedule:
         raise KeyError
 
 
+@dataclass
+class Offer:
+    euros: int
+
+    def __post_init__(self) -> None:
+        pass
+
+
+class Offers:
+    @zc.query
+    def is_fair(self, offer: Offer) -> bool:
+        return offer.euros > 0
+
+
+class Reminders:
+    @zc.command
+    def remind(self: Any, number: int) -> None:
+        self.timers.set(Reminders.remind(number), after=5)
+
+
 class FieldsTests(DeployTestCase):
     def failure_of(self, node: zc.ConsensusNode) -> str:
         self.cluster.run(0.3)
@@ -112,6 +133,21 @@ class FieldsTests(DeployTestCase):
         self.cluster.run(17, step=0.1)
         self.assertEqual((new.metrics().methods["deposit"].failed, self.failure_of(new)), (5, ""))
 
+    def deploy_after_timers(self, *releases: str) -> str:
+        """Set timers of a method that these releases lack; return the failure of the last, which meets them."""
+        new = self.deploy(2, Reminders)
+        self.failures([new.propose(Reminders.remind(each)) for each in range(5)])
+        for node_id, each in zip((3, 1), releases, strict=False):
+            new = self.deploy(node_id, each)
+        self.cluster.run(6, step=0.1)
+        return self.failure_of(new)
+
+    def test_timers_of_a_method_that_the_release_has_removed_count(self) -> None:
+        self.assertIn("remind has failed in 5 of 5 calls", self.deploy_after_timers("good"))
+
+    def test_timers_that_the_former_release_could_not_run_either_do_not_count(self) -> None:
+        self.assertEqual(self.deploy_after_timers("former", "good"), "")
+
     def test_each_run_of_a_schedule_counts(self) -> None:
         new = self.deploy(2, BrokenSchedule)
         self.cluster.run(7, step=0.1)
@@ -129,6 +165,14 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.failure_of(new), "")
         self.failures(self.client_query(new, {"balance": {}}) for _ in range(5))
         self.assertIn("balance has failed in 5 of 5 calls, last with UnknownCall", self.failure_of(new))
+
+    def test_bug_in_the_constructor_of_an_argument_counts(self) -> None:
+        self.deploy(2, Offers)
+        new = self.deploy(3, Offers, "later")
+        self.patch(Offer, "__post_init__", lambda offer: offer.typo)
+        for euros, has_failed in (("malformed", False), (1, True)):
+            calls = (self.client_query(new, {"is_fair": {"offer": {"euros": euros}}}) for _ in range(5))
+            self.assertEqual((self.failures(calls), bool(self.failure_of(new))), (5, has_failed))
 
     def test_calls_that_fail_because_another_one_hangs_count_only_if_none_has_worked(self) -> None:
         for node_id, first, has_failed in ((2, 1, False), (3, -1, True)):

@@ -6,6 +6,13 @@ from typing import Any
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from zlayer_consensus.errors import MemberUnfit
+
+
+class Notes:
+    @zc.command
+    def note(self) -> None:
+        pass
 
 
 class FieldsLearnerTests(DeployTestCase):
@@ -22,6 +29,36 @@ class FieldsLearnerTests(DeployTestCase):
         self.propose(Account.deposit(5))
         self.assertEqual(self.cluster.result(waiting), 1)
         self.assertEqual(self.cluster.result(self.client_query(node, {"balance": {}})), 15)
+
+    def test_such_a_learner_goes_on_while_the_voters_get_other_declarations(self) -> None:
+        node = self.learner("settings")
+        for balance, traits in ((11, [Notes]), (12, ["cents"])):
+            self.propose(Account.deposit(1), self.deploy(2, *traits))
+            self.assertEqual((self.query(Account.balance(), node), node.metrics().not_ready), (balance, ""))
+
+    def test_old_bug_that_only_a_learner_has_met_does_not_fail_the_release_to_which_it_forwards(self) -> None:
+        node, queries = self.learner(), [Account.balance(each % 3) for each in range(60)]
+        self.failures([node.query(each) for each in queries])
+        new = self.deploy(2, "cents")
+        self.assertEqual(self.failures([node.query(each) for each in queries]), 20)
+        self.cluster.run(0.3)
+        self.assertEqual(release_of(new).failure, "")
+
+    def test_failures_of_an_untried_release_at_a_learner_do_not_excuse_it(self) -> None:
+        node = self.learner("bug")
+        self.assertEqual(self.failures([node.query(Account.balance()) for _ in range(5)]), 5)
+        new = self.deploy(2, "bug")
+        self.failures([new.query(Account.balance()) for _ in range(5)])
+        self.cluster.until(lambda: release_of(new).failure, 1)
+
+    def test_live_query_ends_when_a_rollback_has_written_to_the_former_field(self) -> None:
+        self.deploy(2, "cents")
+        waiting = self.learner("cents").wait_until(Account.balance(heirs=15))
+        self.deploy(2)
+        self.propose(Account.pad(0))
+        self.cluster.run(0.5)
+        self.propose(Account.deposit(5))
+        self.cluster.error(waiting, MemberUnfit)
 
     def test_such_a_learner_has_a_probation_when_it_becomes_a_voter(self) -> None:
         node = self.learner("settings")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
@@ -27,10 +29,11 @@ class FieldsTests(DeployTestCase):
         return self.cluster.leader()
 
     def assert_runs_commands_after_ten_seconds(self, leader: zc.ConsensusNode) -> None:
-        call = leader.propose(Account.pad(0), timeout=20)
+        call, before = leader.propose(Account.pad(0), timeout=20), parts(leader).core.elapsed_ms
         self.cluster.run(9, step=0.1)
         self.assertNoResult(call)
         self.cluster.result(call, 3)
+        self.assertLess(parts(leader).core.elapsed_ms - before, 2000)  # nobody could renew a lease meanwhile
 
     def assert_does_not_migrate(self, leader: zc.ConsensusNode, *traits_of_better: Any) -> None:
         self.cluster.run(11, step=0.1)
@@ -64,6 +67,20 @@ class FieldsTests(DeployTestCase):
         self.assertTrue(release_of(leader).is_on_probation)
         self.cluster.run(30, step=0.2)
         self.assertEqual((self.ready(), release_of(leader).is_on_probation), ([2, 3], False))
+
+    @pytest.mark.slow
+    def test_release_does_not_fail_because_it_often_stands_in_for_a_later_one(self) -> None:
+        middle = self.deploy(2, "second_host")
+        for _ in range(3):
+            self.install(3, "third_host", probation=0)
+            self.cluster.until(lambda: self.nodes[3].is_leader)
+            self.kill(2)
+            self.propose(Account.deposit(1))  # so that node 1 wins the election
+            self.kill(3)
+            middle = self.install(2, "second_host")
+            self.cluster.leader()
+            self.cluster.run(2, step=0.05)
+        self.assertEqual((release_of(middle).failure, middle.is_leader), ("", True))
 
     def test_failure_stays_when_all_voters_have_the_release_until_one_accepts_it(self) -> None:
         self.deploy_a_bug(2)

@@ -309,8 +309,10 @@ class Evaluator(Part):
         if not done.method:
             return
         self._counts.ran(done.method, done.seconds)
-        if not done.is_retry:
+        if not is_timer:
             self._releases.probation.count(done.method, done.error)
+        elif not done.is_retry:
+            self._releases.probation.count_timer(done.method, done.new.payload, done.error)
         if stack is None and done.seconds > SLOW_SECONDS:
             self._counts.report_if_slow(done.method, done.seconds, done.progress)
         if isinstance(done.error, DomainError):

@@ -89,6 +89,10 @@ class Probation(Part):
     def may_hand_over(self, target: ReleaseStatus) -> bool:
         """Return whether the lead may go to a release now. If that is still to be judged, the log has to count this."""
         own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
+        gives_way = self.seconds_left() is not None and 0 < own.number < target.number
+        if gives_way and self._machine.verdicts().trials[own.id].handovers:
+            self._decide(own.id, Trial(0))  # it has kept the lead for as long as a later release was away
+            return False
         is_judged = bool(target.number if trial is None else trial.failure)
         if is_judged or target.skips_probation or target.id == own.id or not own.leading:
             return True
@@ -106,16 +110,17 @@ class Probation(Part):
 
     # This member's release
 
-    def review(self, voters: Mapping[int, ReleaseStatus | None]) -> None:
+    def review(self, voters: Mapping[int, ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
         """Start or end the probation of this member's release. Call this regularly while it is the best leader.
 
         :param voters: the release of each other voter; None if that has not responded.
+        :param learners: the releases of those that have responded. Their queries may be forwarded to a new release.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         others = [each for each in voters.values() if each is None or each.id != own.id]
         self._mark_stale(own.id, own.is_stale and bool(others))
         if self._config.probation:
-            self._update_shares([self.with_shares(own), *voters.values()])
+            self._update_shares([self.with_shares(own), *voters.values()], learners)
         if not self._config.probation or not (others or own.failure):
             self._decide(own.id, None)
         elif not own.is_on_probation:
@@ -163,6 +168,11 @@ class Probation(Part):
             self._calls[method] //= 2
             self._failures[method] //= 2
 
+    def count_timer(self, method: str, call: bytes, error: BaseException | None) -> None:
+        """Count the first attempt of a stored call, unless the former release could not have decoded it either."""
+        if not isinstance(error, UnknownCall) or self._machine.was_accepted(method, call, is_query=False):
+            self.count(method, error)
+
     def _is_at_fault(self, method: str, error: BaseException) -> bool:
         """Return whether the release's own code is the cause."""
         if method.startswith(OWN_PREFIX):
@@ -183,11 +193,13 @@ class Probation(Part):
         calls = {name: self._calls[name] for name in (*shares, *self._machine.verdicts().shares) if self._calls[name]}
         return replace(own, failure_shares=shares, recent_calls=calls)
 
-    def _update_shares(self, voters: list[ReleaseStatus | None]) -> None:
-        """Have the state record what the voters have counted, since a deploy restarts them."""
+    def _update_shares(self, voters: list[ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
+        """Have the state record what the members have counted, since a deploy restarts them."""
         latest, now = self._latest(), self._clock.seconds()
-        passed = [each for each in voters if each and each.number and each.id not in latest.trials]
-        self._shares = updated_shares(latest.shares, passed, len(passed) == len(voters))
+        # A learner may report the number of a release that it only resembles.
+        have_led = [each for each in voters + learners if each and each.number not in (0, each.resembles)]
+        passed = [each for each in have_led if each.id not in latest.trials]
+        self._shares = updated_shares(latest.shares, passed, all(each in passed for each in voters))
         if self._shares != latest.shares and now >= self._shares_recorded_at + _SHARES_SECONDS:
             self._shares_recorded_at = now
             self._record(latest._replace(shares=self._shares))

@@ -100,8 +100,8 @@ class Releases(Part, OwnRelease):
         own = self._machine.release(self._me.identity.cluster_id)
         if own.failure and not self._config.probation:
             own = replace(own, failure="", failed_method="", failure_text="")
-        if own.resembles_leading and not (own.failure or 0 < own.number < own.leading) and self._is_learner():
-            own = replace(own, number=own.leading, is_on_probation=False)  # it never leads, so it would wait for ever
+        if own.resembles and not (own.failure or 0 < own.number <= own.leading) and self._is_learner():
+            own = replace(own, number=own.resembles, is_on_probation=False)  # it would wait for ever to lead
         unfit = self._failure or own.unfit or (self._obstacle if own.pending else "")
         return own if unfit == own.unfit else replace(own, unfit=unfit)
 
@@ -229,9 +229,9 @@ class Releases(Part, OwnRelease):
 
     def _hold_time(self) -> None:
         """Nobody can renew anything while no command runs."""
-        self._core.hold_time(
-            self._is_migrating or bool(self._own().unfit or self._awaited() or self._state.why_unreadable)
-        )
+        is_deferring = self._is_to_choose() and not self._stays() and self._defers()
+        is_unable = bool(self._own().unfit or self._awaited() or self._state.why_unreadable)
+        self._core.hold_time(self._is_migrating or is_deferring or is_unable)
 
     def _find_problems(self, status: Status) -> Iterator[Found]:
         if (own := status.release) is None:
@@ -345,7 +345,9 @@ class Releases(Part, OwnRelease):
         """Start or end the probation of this leader's release, and log that."""
         own, node_id = self._own(), self._me.node_id
         if self._stays() and not own.unfit and not self._state.why_unreadable:
-            self.probation.review(self._voters())
+            voters = self._voters()
+            learners = [status.release for each, status in self._others.items() if each not in voters]
+            self.probation.review(voters, learners)
         seconds = self.probation.seconds_left() if self.is_leading else None
         if seconds is not None and not self._is_on_probation:
             text = "node {node} leads with the release {id}, which is on probation for {seconds:.0f} s"
