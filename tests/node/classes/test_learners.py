@@ -49,7 +49,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.assertEqual(self.failures([node.query(Account.balance()) for _ in range(5)]), 5)
         new = self.deploy(2, "bug")
         self.failures([new.query(Account.balance()) for _ in range(5)])
-        self.cluster.until(lambda: release_of(new).failure, 1)
+        self.cluster.until(lambda: bool(release_of(new).failure), 1)
 
     def test_live_query_ends_when_a_rollback_has_written_to_the_former_field(self) -> None:
         self.deploy(2, "cents")
