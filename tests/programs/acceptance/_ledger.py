@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from twisted.internet.defer import gatherResults
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
@@ -98,16 +98,26 @@ class Database(ReplicatedDatabase):
         return count, [item for (item,) in self.db.execute("SELECT item FROM items LIMIT ?", [limit])]
 
 
+def _burst(kind: type[Fields | Database], node: Any) -> Deferred[list[int]]:
+    calls = []
+    for number in range(_BURST):
+        calls.append(node.propose(kind.count(os.getpid()), timeout=120))
+        # A new leader refuses the ordered calls in its first batch at once. This one makes it wait for the takeover.
+        if number % 50 == 0:
+            node.propose(kind.count(0), timeout=120, retry=False).addErrback(lambda each: each.trap(ConsensusError))
+    return gatherResults(calls, consumeErrors=True)
+
+
 async def _make_bursts(kind: type[Fields | Database], node: Any) -> None:
     """Check that each call takes effect once, and in its order. An exception stops the node.
 
-    The bursts overlap, so that an entry which drops replies is nearly always on its way to the leader.
+    The bursts overlap, so that an entry which drops replies is often on its way to the leader.
     """
-    switch, call = Path(__file__).with_name(BURSTS), kind.count(os.getpid())
+    switch = Path(__file__).with_name(BURSTS)
     own, bursts, done = switch.with_name(f"{BURSTS}-{node.node_id}"), deque[Any](), 0
     while True:
         while switch.exists() and own.exists() and len(bursts) < _OPEN_BURSTS:
-            bursts.append(gatherResults([node.propose(call, timeout=120) for _ in range(_BURST)], consumeErrors=True))
+            bursts.append(_burst(kind, node))
         if not bursts:
             await deferLater(node.clock, 0.05)
             continue

@@ -33,6 +33,8 @@ from ._monitor import Violation
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
 RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5}
+# What the old members have in flight at a takeover is a matter of chance.
+TAKEOVERS = 5
 ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
 REFUSAL = "start the version that the other members run"
 TOO_OLD = "the cluster is too old"
@@ -109,6 +111,7 @@ class Upgrade:
     async def upgrade_first_member(self) -> None:
         """Let the first new member of a class take over, while programs at both old members make bursts of calls."""
         await self.harness.stop([1])
+        await self.wait_for_clients()  # an old member may have to take over again
         with self.module.open("a") as module:
             module.write("# This makes a new release, even if both versions compute its id in the same way.\n")
         async with self.bursts(2, 3):
@@ -142,7 +145,11 @@ class Upgrade:
             each.unlink()
 
     async def roll_forth_and_back(self) -> None:
-        await (self.upgrade_first_member() if self.is_class else self.replace(CURRENT, 1))
+        if self.is_class:
+            for _ in range(TAKEOVERS):
+                await self.upgrade_first_member()
+        else:
+            await self.replace(CURRENT, 1)
         await self.replace(CURRENT, 2)
         await self.check_state("mixed, with a current leader", leader=1)
         if self.is_class:
@@ -275,7 +282,7 @@ def main() -> int:
         f"upgrade-{options.kind}",
         lambda harness: Upgrade(harness, options.kind, options.former.resolve(), older).run(),
         raft=RAFT,
-        deadline=600,
+        deadline=900,
         application=_ledger.KINDS[options.kind],
         make_cluster=MixedCluster,
     )
