@@ -21,6 +21,10 @@ from zlayer_consensus.errors import OutcomeUnknown, Overloaded
 from zlayer_consensus.testing._sites import client_site
 
 
+class Jammed(zc.DomainError):
+    pass
+
+
 @dataclass
 class Mill(zc.Replicated):
     done: int = 0
@@ -30,6 +34,11 @@ class Mill(zc.Replicated):
         spend(seconds)
         self.done += 1
         return self.done
+
+    @zc.command
+    def jam(self, seconds: float) -> None:
+        spend(seconds)
+        raise Jammed
 
 
 class FloodTestCase(ClassTestCase):
@@ -70,15 +79,29 @@ class FollowerTests(FloodTestCase):
     def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
         self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
 
-    def test_commands_that_wait_at_the_leader_are_not_repeated_while_earlier_ones_get_results(self) -> None:
+    def assert_not_repeated_in_a_long_queue(self, command: zc.Command[Any]) -> None:
         self.propose(Mill.grind(0), self.follower)
         calls, before = [], self.leader.metrics().last.index
         for _ in range(10):
-            calls.append(self.follower.propose(Mill.grind(1.2)))
+            calls.append(self.follower.propose(command).addErrback(lambda failure: failure.trap(Jammed)))
             self.cluster.run(0.6)
         self.cluster.result(gatherResults(calls))
         self.cluster.run(1)
         self.assertLessEqual(self.leader.metrics().last.index - before, 12)  # two may be those of a digest
+
+    def test_commands_that_wait_at_the_leader_are_not_repeated_while_earlier_ones_get_results(self) -> None:
+        self.assert_not_repeated_in_a_long_queue(Mill.grind(1.2))
+
+    def test_commands_that_wait_at_the_leader_are_not_repeated_while_the_method_refuses_earlier_ones(self) -> None:
+        self.assert_not_repeated_in_a_long_queue(Mill.jam(1.2))
+
+    def test_timeout_of_one_command_gets_no_other_repeated(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        *patient, hurried = (self.follower.propose(Mill.grind(1), timeout=each) for each in (10, 10, 0.3))
+        self.cluster.error(hurried, OutcomeUnknown)
+        self.cluster.run(0.65)
+        self.assertEqual(parts(self.follower).proposals.counts.pending, 3)  # the batch has no reply yet
+        self.assertEqual(self.cluster.result(gatherResults(patient)), [2, 3])
 
     def test_command_whose_reply_is_lost_is_repeated_although_later_ones_get_results(self) -> None:
         self.propose(Mill.grind(0), self.follower)

@@ -241,6 +241,7 @@ class OrderedCalls(Part):
         call = attempt.call
         if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
             call.unknown = ""  # it is the result, whichever attempt has been applied
+            self.latest_result = call.number
             self._fail(call, error)
         elif isinstance(error, SessionSequenceStale):
             call.unknown = ""  # a later call has overtaken it, and no attempt ever will be applied
@@ -259,7 +260,8 @@ class OrderedCalls(Part):
             call.refusal = error
         is_late = isinstance(error, Overloaded | DeadlineExceeded)
         if call.number and is_temporary(error) and not isinstance(error, NodeStopped) and not is_late:
-            if attempt is call.latest or not call.attempts:
+            # A call that has timed out is no reason to repeat the others, which would add to an overload.
+            if (attempt is call.latest or not call.attempts) and self._clock.seconds() < call.deadline:
                 self._repeat_soon()
             return
         _drop_unsent(call)
