@@ -134,9 +134,9 @@ class Runtime:
                 configured=configured,
             )
         if recovered.configs:  # before anything reads data that may be too old, or of another application
-            node.declaration.check_newest(Membership.decode(recovered.configs[-1].payload))
+            node.declaration.check_newest(Membership.decode(recovered.configs[-1].payload), me.node_id)
         elif recovered.snapshot is not None:
-            node.declaration.check_newest(recovered.snapshot.membership)
+            node.declaration.check_newest(recovered.snapshot.membership, me.node_id)
         run_ids = RunIds(node, log_store)
         run_ids.load()
         applied = AppliedState(self.machine)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
 from zlayer_consensus.errors import ClusterTooOld
+from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.raft import TOOLKIT_LEVEL, _types
 
@@ -42,13 +45,29 @@ class OldClusterTests(SynchronousTestCase):
         former.restore()
         self.assertRaises(ClusterTooOld, self.cluster.make, 1)
 
-    def test_blank_node_replays_the_old_configurations_of_a_cluster_whose_level_has_risen(self) -> None:
+    def raise_level(self, **settings: Any) -> ConsensusNode:
         self.cluster.power_failure(1)
         former = self.patch(_types, "_OLDEST_LEVEL", 3)
-        leader = self.cluster.make(1)
+        leader = self.cluster.make(1, **settings)
         self.cluster.until(lambda: leader.metrics().cluster_toolkit_level == TOOLKIT_LEVEL)
         former.restore()
+        return leader
+
+    def test_new_member_that_has_got_only_old_configurations_goes_on_after_a_restart(self) -> None:
+        for _ in range(20):
+            self.cluster.result(self.leader.propose(["add", "n", 1]))
+        leader, node = self.raise_level(max_payload_entries=1), self.cluster.make(2)
+        self.cluster.network.default.delay = 0.02, 0.02
+        adding = leader.add_learner(2, node.peer_address)
+        self.cluster.until(lambda: node.metrics().last_applied > 0)
+        self.assertEqual(node.metrics().cluster_toolkit_level, 3)
+        self.cluster.power_failure(2)
         node = self.cluster.make(2)
+        self.cluster.result(adding)
+        self.assertEqual(self.cluster.result(node.propose(["add", "n", 1])), 21)
+
+    def test_blank_node_replays_the_old_configurations_of_a_cluster_whose_level_has_risen(self) -> None:
+        leader, node = self.raise_level(), self.cluster.make(2)
         self.cluster.result(leader.add_learner(2, node.peer_address))
         self.cluster.run(3)
         self.assertEqual(self.cluster.result(node.propose(["add", "n", 1])), 1)

@@ -63,14 +63,17 @@ class Declaration:
         if (name := application_of(recorded)) not in (self.name, ""):
             raise WrongApplication(name, self.name)
 
-    def check_newest(self, recorded: Membership) -> None:
+    def check_newest(self, recorded: Membership, own_id: int = 0) -> None:
         """Check the newest known configuration of a cluster. Earlier ones may have any lower toolkit level.
 
+        :param own_id: this node's id, if the configuration is from its disk. If that lacks the node, it was stopped
+            while it caught up, and the level may have risen long ago.
         :raises WrongApplication: if the cluster runs another application.
         :raises ClusterTooOld: if it may have members that cannot read what this version writes.
         """
         self._check_name(recorded)
-        recorded.levels.check_supported()
+        if not own_id or own_id in recorded.members:
+            recorded.levels.check_supported()
 
     def check_cluster(self, recorded: Membership) -> None:
         """Check that this node can take part in a cluster with a committed configuration.
