@@ -42,7 +42,7 @@ class ProcessorParts:
     observers: Observers
     not_leader: Callable[[], NotLeader]
     ask_status: Callable[[int, int, float], Deferred[Any]]
-    submit: Callable[[NewEntry, float | None], Proposal]
+    submit_for_task: Callable[[NewEntry, float | None], Proposal]
     flush_proposals: Callable[[], object]
     start_snapshot: Callable[[], Any]
     state_released: Callable[[], object]

@@ -121,6 +121,19 @@ class OverloadTests(ClassTestCase):
         self.assertEqual((calls[0].called, self.leader.metrics().tasks), (True, {}))
         self.assertEqual(self.outcomes(calls), {"ok": 41})
 
+    def test_tasks_start_and_end_while_callers_keep_the_leader_at_its_limit_of_proposals(self) -> None:
+        node = self.start(Work, 1, max_pending_proposals=5)
+
+        async def keep_calling(first: zc.Command[Any]) -> None:
+            for call in [first, *[Work.run(0.1)] * 6]:
+                await node.propose(call, retry=False)
+
+        firsts: list[zc.Command[Any]] = [Work.enqueue(1), *[Work.run(0.1)] * 4]
+        callers = [Deferred.fromCoroutine(keep_calling(each)) for each in firsts]
+        self.cluster.run(2)
+        self.assertEqual(node.metrics().tasks, {})
+        self.assertIn("ok", self.outcomes(callers))
+
     def test_tasks_leave_half_of_the_time_to_commands_that_wait(self) -> None:
         evaluate = Draft.evaluate
 

@@ -67,7 +67,7 @@ class EvaluatingProcessor(CommandProcessor):
             evaluate=self.evaluator.timers_due,
             needs_time=machine.waits_for_cluster_time,
         )
-        self.tasks = Tasks(node, core, state, machine, self.release, parts.submit)
+        self.tasks = Tasks(node, core, state, machine, self.release, parts.submit_for_task)
         self._pausing = PausingQueries(node, state, parts.pauses, parts.deadlines, counts, self._ran)
         self._threaded = ThreadedQueries(node, parts.deadlines, counts)
 

@@ -47,28 +47,30 @@ class Proposals(Part):
         """By ordered session, the highest call that was passed to the processor in the term ``_arrived_in``."""
         self._arrived_in = 0
 
-    def submit(self, entry: NewEntry, timeout: float | None) -> Proposal:
+    def submit(self, entry: NewEntry, timeout: float | None, is_of_task: bool = False) -> Proposal:
         """Queue a proposal. The caller has checked the timeout and the command, and may still set its attributes.
 
+        :param is_of_task: see :meth:`check_limits`.
         :raises ConsensusError: if the proposal is refused at once.
         """
-        self.check_limits(len(entry.payload))
+        self.check_limits(len(entry.payload), is_of_task=is_of_task)
         seconds = timeout or self._config.effective_proposal_timeout
         proposal = Proposal(entry, seconds, self._clock.seconds(), self.counts)
         self._deadlines.add(proposal, timeout is None)
         self.add(proposal)
         return proposal
 
-    def check_limits(self, size: int, calls: int = 0, call_bytes: int = 0) -> None:
+    def check_limits(self, size: int, calls: int = 0, call_bytes: int = 0, is_of_task: bool = False) -> None:
         """Check that the node has room for another proposal of this size.
 
         :param calls, call_bytes: the ordered calls that have not ended. Between two attempts they have no proposal.
+        :param is_of_task: whether only its size counts. Callers could take every place, and a task needs only one.
         :raises ProposalTooLarge, Overloaded: if it has not.
         """
         config, counts = self._config, self.counts
         if size > config.max_proposal_bytes:
             raise ProposalTooLarge(size, config.max_proposal_bytes)
-        if max(counts.pending, calls) >= config.max_pending_proposals:
+        if max(counts.pending, calls) >= config.max_pending_proposals and not is_of_task:
             self._problems.refused(TOO_MANY_COMMANDS, "refuses commands, because it has reached max_pending_proposals")
             raise Overloaded("proposals", config.max_pending_proposals)
         if max(counts.pending_bytes, call_bytes) + size > self._space.most_pending:
