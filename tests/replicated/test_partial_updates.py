@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any
 from uuid import UUID, uuid4
 
 import cbor2
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, create_model
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import Follower
@@ -21,6 +21,8 @@ from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.raft import UNSET_FIELDS_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
+
+from .test_constraints import taking
 
 
 class Patch(BaseModel):
@@ -125,6 +127,14 @@ def test_other_default_of_the_caller_or_a_field_that_it_lacks_does_not_count_as_
     patch = {"key": {b"U": str(uuid4())}, "name": "former default", "mail": None, b"unset": "key name"}
     decoded = TYPES.decode_request(cbor2.dumps({"update": {"patch": patch}})).arguments["patch"]
     assert (decoded.name, decoded.model_fields_set) == ("former default", {"mail"})
+
+
+@pytest.mark.parametrize("later", [create_model("Name", name=(str, ...)), make_dataclass("Name", [("name", str)])])
+def test_release_whose_class_has_no_defaults_or_is_no_model_reads_the_call(later: Any) -> None:
+    before = taking(model := create_model("Name", name=(str, "")))
+    data = zc.Application(before).types.encode_request(before.put(model(name="bert")))
+    decoded: Any = zc.Application(taking(later)).types.decode_request(data)
+    assert decoded.arguments == {"value": later(name="bert")}
 
 
 def test_operator_sees_only_the_values_of_a_call() -> None:
