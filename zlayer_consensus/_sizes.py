@@ -11,6 +11,7 @@ from typing import Any, Final
 _MAX_SHOWN_BYTES: Final = 1 << 20
 """Measuring a value of this size takes up to 20 ms."""
 _SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
+_COLLECTIONS: Final[tuple[type, ...]] = (list, tuple, set, frozenset, deque, type({}.values()), type({}.items()))
 
 
 def _memory_of(value: object) -> int:
@@ -41,7 +42,7 @@ def _parts_of(value: Any) -> Iterable[object]:
     kind = type(value)
     if issubclass(kind, dict):
         return chain(value, value.values())
-    if issubclass(kind, list | tuple | set | frozenset | deque):
+    if issubclass(kind, _COLLECTIONS):
         return chain(value)
     names = getattr(kind, "__dataclass_fields__", None) or getattr(kind, "__pydantic_fields__", None)
     names = names or [each.name for each in getattr(kind, "__attrs_attrs__", ())]

@@ -48,6 +48,7 @@ class Fields(Methods):
     blobs: dict[int, str] = field(default_factory=dict)
     texts: list[str] = field(default_factory=list)
     pairs: set[tuple[int, str]] = field(default_factory=set)
+    groups: set[frozenset[tuple[int, str]]] = field(default_factory=set)
     one: Any = None
 
 
@@ -79,6 +80,7 @@ def little_memory(megabytes: int = 150) -> Iterator[None]:
         (Fields, "self.one = {(user, TEXT) for user in range(MANY)}"),
         (Fields, "self.pairs = {(user, TEXT) for user in range(MANY)}"),
         (Fields, "for user in range(MANY): self.pairs.add((user, TEXT))"),
+        (Fields, "self.groups.add(frozenset((user, TEXT) for user in range(MANY)))"),
         (Fields, "self._mail.enqueue({(user, TEXT) for user in range(MANY)})"),
         (Fields, "self._mail.enqueue([TEXT] * MANY)"),
         (Fields, "for _ in range(MANY):\n  with suppress(Exception): self._mail.enqueue(TEXT)"),
@@ -134,6 +136,7 @@ class Rejected(zc.DomainError):
     "refusal",
     [
         "Refused([TEXT] * MANY)",
+        "Refused(dict.fromkeys(range(MANY), TEXT).values())",
         "Rejected([TEXT] * MANY)",
         "Rejected(Rejected([[TEXT] * 5000] * 5000))",
         "zc.DomainError('refused', [TEXT] * MANY)",
@@ -142,6 +145,14 @@ class Rejected(zc.DomainError):
 def test_refusal_that_holds_a_large_list_does_not_make_a_text_of_it(refusal: str) -> None:
     with Cluster(Fields, 1) as cluster, little_memory(), pytest.raises(zc.DomainError, match="too large to be shown"):
         cluster.propose(Methods.do(f"raise {refusal}"))
+
+
+@pytest.mark.parametrize("kind", [Fields, Tables])
+def test_refusal_with_a_huge_message_fails_the_call_and_does_not_stop_the_leader(kind: Any) -> None:
+    with Cluster(kind, 1) as cluster:
+        with pytest.raises(zc.CallFailed, match="its refusal takes"):
+            cluster.propose(Methods.do("raise zc.DomainError('refused', TEXT * 68)"))
+        assert cluster.propose(Methods.do("r = 1")) == 1
 
 
 def test_set_with_large_tuples_can_be_assigned_with_a_small_change() -> None:

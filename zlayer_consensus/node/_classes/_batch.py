@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import attrs
 
 from ..._encoding.method_calls import method_in
+from ..._encoding.plain import TooLarge
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, StorageFull, UnknownCall
 from ...raft import EntryKind, NewEntry
 from ...storage import ApplyContext
@@ -166,7 +167,10 @@ class Batch(Job):
         result, error, changes = evaluation
         outcome = kept_result(result)
         if isinstance(error, DomainError):
-            outcome = kept_refusal(error)
+            try:
+                outcome = kept_refusal(error)
+            except TooLarge:
+                error = ChangesTooLarge("its refusal takes too many bytes for an entry")
             if len(outcome) + len(changes) > self._room_for(new.payload):
                 error = ChangesTooLarge(f"its refusal takes {len(outcome):,} bytes, which is too much for an entry")
         if error is not None and not isinstance(error, DomainError):

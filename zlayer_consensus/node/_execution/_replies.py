@@ -75,7 +75,10 @@ def kept_result(result: bytes) -> bytes:
 
 
 def kept_refusal(error: DomainError) -> bytes:
-    """Return the outcome of an evaluated command that was refused."""
+    """Return the outcome of an evaluated command that was refused.
+
+    :raises TooLarge: if the reason and the message alone are too long to be encoded.
+    """
     return _DOMAIN + REFUSAL.encode(parts_of(error))
 
 

@@ -302,7 +302,7 @@ class FieldCodec:
         """Return a key with its times as they are stored. In a repeated hour, a zone makes them unequal to those."""
         if self._has_times_in_keys and type(key) is not str:
             with suppress(Problem):
-                wire = self._key.write(key, _DEPTH, walk := Walk())
+                wire = self._key.write(key, _DEPTH, walk := Walk(max_bytes=MAX_ENTRY_BYTES))
                 return self._key.read(wire) if walk.has_changed_times else key
         return key
 
@@ -311,13 +311,13 @@ class FieldCodec:
 
         :raises Problem: if it does not have the declared type.
         """
-        return to_key(self._key.write(key, _DEPTH, Walk()))
+        return to_key(self._key.write(key, _DEPTH, Walk(max_bytes=MAX_ENTRY_BYTES)))
 
     def encode_key(self, key: Any, old: Stored | None = None) -> Any:
         """Return the key of a table for a key of the application. It is new, unless the table ``old`` has it."""
         key = self.standard_key(key)
         try:
-            wire = _write(self._key, key, walk := Walk())
+            wire = _write(self._key, key, walk := Walk(max_bytes=MAX_ENTRY_BYTES))
             if wire is not key and (to_key(wire) != to_key(wire) or self._key.read(wire) != key):
                 raise Problem(f"{shown(key)} does not equal its copy, so it could never be found again")
         except Problem as problem:
