@@ -17,6 +17,7 @@ from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, spend
+from tests.kits.simulated_nodes.node_cluster import parts
 from tests.kits.turns import turn
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding.plain import make_container
@@ -144,6 +145,14 @@ class ConversionTests(LargeCallCase):
             self.cluster.result(self.send(method, [{}]))
         with_long_head = b"\xb8\x01" + encoded("echo", [{}])[1:]
         self.cluster.result(self.calls.query(ANYBODY, with_long_head, timeout=5, stale=True))
+        self.assertEqual(constructed, [])
+
+    def test_constructors_of_a_query_that_is_to_be_forwarded_run_in_a_worker(self) -> None:
+        with patch.object(type(parts(self.node).processor.release), "is_superseded", True):
+            query = self.send("echo", [{}])
+            self.cluster.run(0.2)
+            self.assertNoResult(query)
+        self.cluster.result(query)
         self.assertEqual(constructed, [])
 
     def test_other_threads_can_run_while_a_large_set_is_built(self) -> None:

@@ -122,10 +122,16 @@ class ForwardedQueries(Part):
     def _forward(self, call: QueryCall) -> Deferred[Any]:
         if not call.may_forward or (call.encoded and not self._is_enabled()):  # a client can ask the leader itself
             raise self._not_leader()
+        encode = partial(self._types.encode_query, call.query)
+        if self._types.method_of(call.query) in self._types.slow_calls:  # encoding runs constructors, as a check
+            seconds = max(0.001, call.deadline - self._clock.seconds())
+            return self._large_calls.run(encode, _LARGE_BYTES, seconds).addCallback(self._enqueue, call)
+        return self._enqueue(encode(), call)
+
+    def _enqueue(self, data: bytes, call: QueryCall) -> Deferred[Any]:
         if len(self._queue) >= self._config.max_pending_reads:
             raise self._overloaded(self._config.max_pending_reads)
-        data = _at_most(MAX_PROPOSAL_BYTES, "query", self._types.encode_query(call.query))
-        waiting = _Waiting(call, data, self._state.index)
+        waiting = _Waiting(call, _at_most(MAX_PROPOSAL_BYTES, "query", data), self._state.index)
         self._deadlines.add(waiting, in_order=False)
         self._queue.append(waiting)
         self._timer.start_by(self._clock.seconds())
