@@ -12,7 +12,8 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
-from zlayer_consensus import kv
+from zlayer_consensus import blocking, kv
+from zlayer_consensus.errors import ClientClosed
 from zlayer_consensus.testing import Cluster
 
 
@@ -98,3 +99,12 @@ def test_iterators_of_the_store_raise_after_a_cancelled_wait() -> None:
             with pytest.raises(RuntimeError, match="has ended with CancelledError"):
                 cluster.wait(next_of(items))
         cluster.wait(client.close())
+
+
+def test_blocking_scan_raises_after_an_error_and_does_not_look_complete() -> None:
+    with blocking.KeyValueClient(["127.0.0.1:1"]) as client:
+        items = client.scan()
+    with pytest.raises(ClientClosed):
+        next(items)
+    with pytest.raises(RuntimeError, match="has ended with ClientClosed"):
+        next(items, None)

@@ -78,6 +78,7 @@ def blocking_iterator(
 ) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
     """Like :func:`blocking_method`, for an asynchronous generator."""
 
+    @raises_if_resumed
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
         reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
         while items := reactor.call(lambda: _take(source)):

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from copy import deepcopy
 from functools import wraps
+from inspect import isasyncgenfunction
 from typing import Any, Generic, ParamSpec, TypeVar
 
 _P = ParamSpec("_P")
@@ -74,30 +75,50 @@ class AsyncResults(_Results[Awaitable[tuple[bytes, _T]]], AsyncIterator[_T]):
         self._is_closed = True
 
 
-class _Unbroken(AsyncIterator[_T]):
+class _Guard:
+    """Remembers the error that has ended a generator."""
+
     def __init__(self, generator: Any) -> None:
         self._generator = generator
         self._interruption = ""
-        self.aclose = generator.aclose
 
-    async def __anext__(self) -> _T:
+    def __enter__(self) -> Any:
         if self._interruption:
             raise RuntimeError(f"this iteration has ended with {self._interruption}, and cannot go on; start a new one")
-        try:
-            item: _T = await anext(self._generator)
-        except StopAsyncIteration:
-            raise
-        except BaseException as error:
-            self._interruption = type(error).__name__
-            raise
+        return self._generator
+
+    def __exit__(self, kind: type[BaseException] | None, *_rest: object) -> None:
+        if kind is not None and not issubclass(kind, StopIteration | StopAsyncIteration):
+            self._interruption = kind.__name__
+
+
+class _GuardedAsync(AsyncIterator[_T]):
+    def __init__(self, generator: Any) -> None:
+        self._guard, self.aclose = _Guard(generator), generator.aclose
+
+    async def __anext__(self) -> _T:
+        with self._guard as generator:
+            item: _T = await anext(generator)
         return item
 
 
-def raises_if_resumed(function: Callable[_P, AsyncIterator[_T]]) -> Callable[_P, AsyncIterator[_T]]:
-    """Decorate an asynchronous generator, so that asking for an item after an error or a cancellation raises."""
+class _GuardedBlocking(Iterator[_T]):
+    def __init__(self, generator: Any) -> None:
+        self._guard, self.close = _Guard(generator), generator.close
+
+    def __next__(self) -> _T:
+        with self._guard as generator:
+            item: _T = next(generator)
+        return item
+
+
+def raises_if_resumed(function: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Decorate a generator of either kind, so that asking for an item after an error or a cancellation raises."""
+    guarded: Any = _GuardedAsync if isasyncgenfunction(function) else _GuardedBlocking
 
     @wraps(function)
-    def start(*args: _P.args, **kwargs: _P.kwargs) -> AsyncIterator[_T]:
-        return _Unbroken(function(*args, **kwargs))
+    def start(*args: _P.args, **kwargs: _P.kwargs) -> _T:
+        iterator: _T = guarded(function(*args, **kwargs))
+        return iterator
 
     return start

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
 from .._bridge.client import PerProcess
+from .._callers.iterators import raises_if_resumed
 from .._util.functions import named_like
 from ..client import BlockingDriver, ClusterCalls, run_blocking
 from ._member_calls import MemberCalls
@@ -30,6 +31,7 @@ def blocking_generator(
 ) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
     """Like :func:`blocking_call`, for an asynchronous generator."""
 
+    @raises_if_resumed
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
         source: Any = original(getattr(self, part), *args, **kwargs)
         try:
