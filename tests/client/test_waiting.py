@@ -23,7 +23,7 @@ from tests.node.reads.test_waiting_queries import DURING_EVALUATION, Queue
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site
-from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client import ApplicationClient, _batches
 from zlayer_consensus.client import _live_queries as of_client
 from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.daemon import Components, Listener, Principal, Right, TimeBudget, client_resource, make_host
@@ -253,6 +253,25 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
             self.cluster.result(client.close())
         self.assertEqual([each for each in lines if "keeps failing" in each], [])
 
+    def test_watch_works_behind_a_balancer_if_responses_do_not_name_their_member(self) -> None:
+        self.patch(_batches, "NODE_HEADER", b"absent")
+        self.balance(cycle([1, 2, 3]))
+        follower = Follower(self.make().watch(Queue.matching()))
+        self.cluster.run(0.5)
+        self.put("job")
+        self.cluster.run(0.3)
+        self.assertEqual(follower.results, [[], ["job"]])
+
+    def test_sets_that_a_client_has_left_behind_a_balancer_do_not_use_up_its_room_for_results(self) -> None:
+        self.patch(_live_queries, "_MAX_CLIENT_BYTES", 1000)
+        self.balance(cycle([1, 2, 3]))
+        waiting = self.wait(client := self.make())
+        self.cluster.run(23, step=0.05)
+        self.put(job := "x" * 1000)
+        self.assertEqual(self.cluster.result(waiting, 0.3), [job])
+        for _ in self.cluster.nodes:
+            self.assertEqual(self.cluster.result(self.wait(client), 0.1), [job])
+
     def test_result_does_not_go_back_when_a_balancer_chooses_a_member_that_is_behind(self) -> None:
         self.balance(cycle([1, 2, 3]))
         follower = Follower(self.make().watch(Queue.matching()))
@@ -323,6 +342,15 @@ class WaitingTests(ClassTestCase, ConnectionsTestCase):
         self.addCleanup(DURING_EVALUATION.clear)
         error = self.cluster.error(self.wait(self.make_without_loop()), zc.CallFailed, 6)
         self.assertEqual(error.exception, "TimeoutError")
+
+    def test_query_that_never_returns_ends_the_wait_behind_a_balancer(self) -> None:
+        self.balance(cycle([1, 2, 3]))
+        self.put("job")
+        self.cluster.result(self.wait(client := self.make()))
+        self.put()
+        DURING_EVALUATION.append(lambda: spend(inf))
+        self.addCleanup(DURING_EVALUATION.clear)
+        self.assertEqual(self.cluster.error(self.wait(client), zc.CallFailed, 30).exception, "TimeoutError")
 
     def test_wait_of_a_thread_leaves_nothing_at_the_member_after_its_timeout_or_its_result(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_WAITS", 2)  # for one set with one wait

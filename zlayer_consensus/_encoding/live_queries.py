@@ -11,6 +11,8 @@ from .validation import validate
 
 MAX_CHANGES: Final = 500
 """The most waits that one call adds, and the most that it cancels."""
+RANDOM_NUMBERS: Final = 1 << 62
+"""From here on, the number of a wait is random. A repetition of the call that has made its set then finds that set."""
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 _Short = Annotated[bytes, Meta(max_length=16)]

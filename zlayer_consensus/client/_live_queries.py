@@ -1,7 +1,8 @@
 """Waits for the results of live queries. Those of an event loop share two connections; a thread has one of its own.
 
 Sharing needs a set of waits at one member. Behind a balancer, the next request may reach another one, so there each
-request has one wait, and depends on no earlier request.
+request has one wait, and depends on no earlier request. A member that gets it again goes on with the same wait, so an
+evaluation may take longer than a poll.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import math
 from collections import deque
 from functools import partial
 from itertools import count, islice
+from secrets import randbits
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
@@ -17,7 +19,15 @@ from .._callers.retries import is_temporary
 from .._callers.timeouts import WAITING_FOR_RESULT
 from .._callers.waiting import Event, Slots, reply_margin, wait
 from .._encoding.calls import RESULT, WAIT_SECONDS, Reply
-from .._encoding.live_queries import MAX_CHANGES, Changes, Wait, WaitReply, decode_results, encode_changes
+from .._encoding.live_queries import (
+    MAX_CHANGES,
+    RANDOM_NUMBERS,
+    Changes,
+    Wait,
+    WaitReply,
+    decode_results,
+    encode_changes,
+)
 from .._read_sets import LiveResult
 from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError
 from ._calls import Calls
@@ -81,9 +91,10 @@ class LiveQueries:
         """
         driver, limit = self.driver, math.inf if timeout is None else timeout
         end, cause = driver.seconds() + limit, None
+        single = Wait(RANDOM_NUMBERS + randbits(62), query, known)
         while not driver.closed.is_set:
             try:
-                if (result := await self._attempt(query, known, end)) is not None:
+                if (result := await self._attempt(single, end)) is not None:
                     return result
                 cause = None
                 if end - driver.seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
@@ -97,16 +108,16 @@ class LiveQueries:
                 await self.pause(error)
         raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_RESULT, limit)) from cause
 
-    async def _attempt(self, query: bytes, known: bytes, end: float) -> LiveResult | None:
+    async def _attempt(self, single: Wait, end: float) -> LiveResult | None:
         if (loop := self.driver.loop()) is None:
-            reply = await self._wait_alone(Wait(0, query, known), end)
+            reply = await self._wait_alone(single, end)
         elif self.is_balanced:
-            reply = await self._wait_in_turn(Wait(0, query, known), end)
+            reply = await self._wait_in_turn(single, end)
         else:
             if (own := self._sets.get(loop)) is None:
                 own = self._sets[loop] = _Set(self, loop)
                 self._recent.append(own)
-            reply = await own.wait(query, known, end)
+            reply = await own.wait(single.query, single.known, end)
         if reply is None:
             return None
         if reply.status != RESULT:
@@ -148,7 +159,9 @@ class LiveQueries:
         finally:
             if results is None or results.member != member:
                 self._member = ""
-        if self._nodes.setdefault(results.member, results.node) != results.node:
+        # Version 0.4 does not send its id, and a proxy may remove it. Then a lost set is the only sign of a move.
+        is_lost = bool(changes.set_id) and not results.set_id and results.member == member
+        if self._nodes.setdefault(results.member, results.node) != results.node or (is_lost and not results.node):
             self._nodes[results.member] = results.node
             self._moves.append(self.driver.seconds())
         if not results.set_id and not (changes.set_id and self.is_balanced):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from hashlib import sha256
 from secrets import token_bytes
 from typing import Any, Final, TypeAlias
 
@@ -17,7 +18,7 @@ from twisted.python.failure import Failure
 from ...._access.admission import Admission, RequestKind, in_turns
 from ...._access.rights import Principal, Right
 from ...._encoding.calls import MAX_REPLY_BYTES, RESULT, WAIT_SECONDS
-from ...._encoding.live_queries import Wait, WaitReply, decode_changes, encode_results
+from ...._encoding.live_queries import RANDOM_NUMBERS, Wait, WaitReply, decode_changes, encode_results
 from ...._http import HttpRequest
 from ...._read_sets import LiveResult
 from ....errors import ConversionError, MemberUnfit, NodeStopped, NotLeader, Overloaded, RequestRefused
@@ -43,8 +44,8 @@ _EncodeError: TypeAlias = Callable[[Any], tuple[int, bytes]]
 class _Set:
     """The waits of one event loop of a client, or the one of a thread."""
 
-    def __init__(self, request: HttpRequest, drop: Callable[[_Set], None], clock: IReactorTime) -> None:
-        self.id = token_bytes(16)
+    def __init__(self, set_id: bytes, request: HttpRequest, drop: Callable[[_Set], None], clock: IReactorTime) -> None:
+        self.id = set_id
         self.principal, self.client = request.principal, request.client
         self.waits: dict[int, Deferred[Any]] = {}
         self.ready: deque[WaitReply] = deque()
@@ -52,6 +53,9 @@ class _Set:
         self.collected = 0
         self.is_single = False
         """Whether it is that of a thread, and ends with its wait."""
+        self.has_call = False
+        self.is_open = True
+        """False once it is dropped. A later set may have the same id."""
         self.poll: Deferred[None] | None = None
         self.expiry: IDelayedCall = clock.callLater(_KEPT_SECONDS, drop, self)
         self._drop = drop
@@ -91,11 +95,18 @@ class LiveQueryCalls:
         except ValueError as error:
             raise RequestRefused("invalid_calls", f"the data is not a change of live queries: {error}") from None
         self._node.serving.check_live_queries()
-        own = self._sets.get(given) if given else self._create(request)
+        own = self._sets.get(given)
+        if not given:
+            set_id = sha256(data).digest()[:16] if added and added[0].number >= RANDOM_NUMBERS else token_bytes(16)
+            if set_id in self._sets:  # a balancer has led the client back to this member
+                own, added = self._sets[set_id], []
+            else:
+                own = self._create(set_id, request)
         if own is None or own.principal.name != request.principal.name:
             return encode_results(b"", [])
         own.expiry.reset(_KEPT_SECONDS)
         own.is_single |= not given and collected is not None
+        own.has_call = True
         is_kept = collected is None  # a poll that fails may have lost its client
         try:
             for number in filter(own.waits.__contains__, cancelled):
@@ -103,23 +114,24 @@ class LiveQueryCalls:
             for wait in added:
                 if self._admission.budget.over:
                     await self._admission.budget.wait(request.principal.name)
-                if own.id in self._sets and wait.number not in own.waits:
+                if own.is_open and wait.number not in own.waits:
                     self._add(own, handler, request.principal, wait, encode_error)
             replies = await self._collect(own, seconds) if collected == own.collected else None
             if replies is not None:  # only the last poll before a thread's timeout is short
                 is_kept = not own.is_single or (not replies and seconds >= WAIT_SECONDS)
-            is_known = own.id in self._sets and (is_kept or replies is not None)
+            is_known = own.is_open and (is_kept or replies is not None)
             return encode_results(own.id if is_known else b"", replies or [])
         finally:
+            own.has_call = False
             if not is_kept:
                 self._drop(own)
 
-    def _create(self, request: HttpRequest) -> _Set:
+    def _create(self, set_id: bytes, request: HttpRequest) -> _Set:
         self._take(request.client, 1)
         if not self._follows_node:
             self._follows_node = True
             _ = self._node.when_stopped().addCallback(self._drop_all)
-        own = _Set(request, self._drop, self._clock)
+        own = _Set(set_id, request, self._drop, self._clock)
         self._sets[own.id] = own
         return own
 
@@ -172,7 +184,9 @@ class LiveQueryCalls:
             self._put(own, WaitReply(number, *encode(error), b""))
 
     def _put(self, own: _Set, reply: WaitReply) -> None:
-        if own.id in self._sets:
+        if own.is_single and not own.has_call and self._bytes[own.client] + len(reply.data) > _MAX_CLIENT_BYTES // 2:
+            self._drop(own)  # behind a balancer, the client probably gets this result from another member
+        elif own.is_open:
             own.ready.append(reply)
             self._count_bytes(own, len(reply.data) + _OVERHEAD_BYTES)
             own.wake()
@@ -185,7 +199,7 @@ class LiveQueryCalls:
     async def _collect(self, own: _Set, seconds: float) -> list[WaitReply]:
         """Take results, as soon as there are any."""
         own.wake()  # the client has given up an earlier poll
-        if not own.ready and own.id in self._sets:
+        if not own.ready and own.is_open:
             with self._admission.slot(RequestKind.WATCH, own.client):
                 poll = own.poll = Deferred()
                 try:
@@ -206,7 +220,9 @@ class LiveQueryCalls:
             self._drop(own)
 
     def _drop(self, own: _Set) -> None:
-        if self._sets.pop(own.id, None) is not None:
+        if own.is_open:
+            own.is_open = False
+            del self._sets[own.id]
             if own.expiry.active():
                 own.expiry.cancel()
             own.ready.clear()
