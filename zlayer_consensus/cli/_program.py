@@ -71,7 +71,7 @@ class _Program(click.Group):
 
 @click.group(
     cls=_Program,
-    epilog="zconsensus COMMAND --help explains a command. The troubleshooting guide lists all exit codes.",
+    epilog='zconsensus COMMAND --help explains a command. See also "Problems and exit codes" in the documentation.',
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(package_name="zlayer-consensus", prog_name="zconsensus")

@@ -123,6 +123,14 @@ class FieldsTests(DeployTestCase):
         self.cluster.error(self.deploy(2).propose(Account.deposit(1)), zc.CallFailed)
         self.assertRegex(problems_of(self.cluster.leader(), "fields_unusable")[""], "cannot use (amounts|euros)$")
 
+    def test_advice_for_unusable_data_brings_back_a_release_that_has_failed(self) -> None:
+        self.deploy_a_bug(2, "rename")
+        self.cluster.error(self.deploy(2).propose(Account.deposit(1)), zc.CallFailed)
+        self.install(2, "bug", "rename")
+        (problem,) = (each for each in self.cluster.leader().metrics().problems if each.kind == "fields_unusable")
+        self.assertIn("probation = 0", problem.remedy)
+        self.assertIs(self.deploy(2, "bug", "rename", probation=0), self.cluster.leader())
+
     def test_member_with_an_earlier_release_is_ready_and_names_the_methods_that_do_not_work(self) -> None:
         for node_id, traits in ((2, [Notes]), (2, []), (3, ["later"]), (2, [Notes])):
             self.deploy(node_id, *traits, probation=0)

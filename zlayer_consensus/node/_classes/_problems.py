@@ -82,7 +82,7 @@ FIELDS_UNUSABLE: Final = ProblemKind(
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
     "A migration that it lacks has changed the data, so every call that needs them fails.",
-    "deploy a release that has all migrations that have run",
+    "deploy a release that has all migrations that have run; one that has failed needs a correction, or probation = 0",
 )
 MIGRATION_AWAITED: Final = ProblemKind(
     "migration_awaited",

@@ -53,7 +53,7 @@ OVERLOADED: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "All clients share this limit.",
-    'find the client that causes the load, and see "Overload" in the troubleshooting guide',
+    'find the client that causes the load, and see "Overload" in the documentation (docs/reference/limits.rst)',
     delay=10.0,
 )
 
