@@ -1,4 +1,4 @@
-"""A bank that uses every feature of a class. Each payment has an id, so the state shows how often it has been made."""
+"""A bank that uses most features of a class. Each payment has an id, so the state shows how often it has been made."""
 
 from __future__ import annotations
 
