@@ -45,7 +45,7 @@ def _start(release: Release, method: str, id: int, seconds: float) -> None:
         observer(release, method, id)
     spend(seconds)
     if method == release.broken:
-        raise NewBug(release.number)
+        raise NewBug(f"release {release.number} is broken")
 
 
 class Bank(zc.Replicated):

@@ -42,10 +42,6 @@ def _meets(periods: Iterable[Period], start: float, end: float) -> bool:
     return any(each.overlaps(start - _AFTERMATH, end) for each in periods)
 
 
-def _faults(history: History) -> list[Period]:
-    return [each for each in history.outages if each.kind in _FAULTS]
-
-
 def _is_excused(history: History, at: int, start: float, end: float) -> bool:
     """Return whether the leader was being replaced, or a member that the caller may have used was paused."""
     pauses = (each for each in history.outages if each.kind == "pause" and at in (CLIENT, each.at))
@@ -110,12 +106,13 @@ def _effects(history: History) -> Iterator[Violation]:
     for account, (balance, ids) in history.statements.items():
         if balance != len(ids):
             yield Violation(2, "a balance is wrong", history.end, f"{balance} for {len(ids)} payments to {account}")
-    latest: dict[tuple[int, int], int] = {}
-    for call in history.calls:
-        if call.at != CLIENT and call.method not in QUERIES and call.outcome == "ok":
-            if call.balance < latest.get((call.at, call.account), 0):
-                yield Violation(2, "a member's command overtakes an earlier one", call.ended, str(call))
-            latest[call.at, call.account] = call.balance
+        calls = [history.calls[id - 1] for id in ids if id > 0]
+        for at in {each.at for each in calls} - {CLIENT}:
+            for earlier, later in pairwise(each for each in calls if each.at == at and each.outcome != "lost"):
+                if later.id < earlier.id:
+                    yield Violation(2, "a member's command overtakes an earlier one", earlier.ended, str(earlier))
+    if payments[0] > history.end / SCHEDULE_SECONDS + 1:
+        yield Violation(2, "a schedule runs too often", history.end, f"{payments[0]} times")
 
 
 def _reads(history: History, balances: _Balances) -> Iterator[Violation]:
@@ -152,9 +149,8 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
     runs = [each for each in history.runs if each.method == release.broken]
     before = _meets_old_bug(history, (each for each in runs if each.time < probation.period.start))
     share = sum(before) / max(1, len(before))
-    met = [
-        each for each in runs if each.release == release and each.id and history.calls[each.id - 1].outcome == "NewBug"
-    ]
+    met = [each for each in runs if each.release == release and each.id]
+    met = [each for each in met if history.calls[each.id - 1].outcome == "NewBug"]
     counted = [each.time for each in met if each.is_at_leader and each.time >= probation.period.start]
     needed = 10 if share < 0.3 else 40
     due = counted[needed - 1] if share <= 0.5 and len(counted) >= needed else inf
@@ -162,10 +158,12 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
         if due < probation.period.start + 28:
             yield Violation(3, "a bad release passes", due, f"{release}, after {len(counted)} failures")
         return
-    for run in (each for each in met if each.time > min(due, probation.period.end) + 2):
-        if not _meets(history.outages, run.time - 2, run.time):  # without some member, it may have to lead
-            kind = "answers queries" if run.method in QUERIES else "runs commands"
-            yield Violation(3, f"a failed release {kind}", run.time, str(run))
+    watched = [each.period.end for each in history.live_queries if f"release {release.number} " in each.error]
+    for time in [each.time for each in met] + watched:
+        # Without some member, it may have to lead.
+        if time > min(due, probation.period.end) + 2 and not _meets(history.outages, time - 2, time):
+            kind = "answers queries" if release.broken in QUERIES else "runs commands"
+            yield Violation(3, f"a failed release {kind}", time, str(release))
 
 
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
@@ -177,6 +175,9 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     ]
     for call in history.calls:
         span = call.started, call.ended
+        is_overdue = call.outcome != "lost" and call.ended > call.started + call.timeout + 0.1
+        if is_overdue and not _meets((each for each in history.outages if each.at == call.at), *span):
+            yield Violation(4, f"{_subject(call)} outlasts its timeout", call.ended, str(call))
         if call.outcome in (*_ANSWERS, "lost") or _is_excused(history, call.at, *span):
             continue
         if server.backlog(*span) < call.timeout / 2:
@@ -186,10 +187,10 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
 
 
 def _replacements(history: History) -> Iterator[Violation]:
-    """4: Replacing the leader excuses so much that it needs a cause."""
-    causes = history.outages + [each.period for each in history.probations.values()]
+    """4: Replacing the leader excuses so much that it needs a cause, and has to end soon after that."""
+    causes = history.outages + [Period(each.period.end, each.period.end) for each in history.probations.values()]
     for each in history.replacements:
-        if not _meets(causes, each.start - 15, each.end + 5):
+        if not _meets(causes, each.start - 10, each.end + 1):
             yield Violation(4, "the leader is lost without a cause", each.end, "")
 
 
@@ -229,7 +230,8 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
             continue
         due = call.ended
         for attempt, start in enumerate(starts["task", -call.id]):
-            is_suspected = sum(each.overlaps(call.started, start) for each in _faults(history)) > 1
+            faults = [each for each in history.outages if each.kind in _FAULTS and each.overlaps(call.started, start)]
+            is_suspected = attempt > 1 and len(faults) > 1
             if not is_suspected:
                 what = "a task after a new leader" if _meets(history.replacements, due - 60, start) else "a task"
                 yield from late(what, due, start, 2**attempt - 1)
@@ -266,9 +268,8 @@ def _status(history: History) -> Iterator[Violation]:
     for time, kinds in history.problems:
         if kinds and time > busy[bisect_right(busy, time) - 1] + QUIET_SECONDS:
             remembered = {"calls_fail"} if any(time - 605 < each < time for each in failures) else set()
-            is_deployed = any(each.kind == "restart" and each.start > time for each in history.outages)
-            for kind in kinds - remembered - ({"release_failed"} if is_deployed else set()):
+            for kind in kinds - remembered:
                 yield Violation(8, f"the status shows {kind} after a quiet minute", time, "")
-        shown_at = time if kinds - {"calls_fail"} else shown_at
+        shown_at = time if kinds & {"too_many_commands", "too_many_queries", "overloaded"} else shown_at
         if time > shown_at + 35 and refused.issuperset(range(int(time / 5) - 7, int(time / 5))):
             yield Violation(8, "the status shows no refusals", time, "")

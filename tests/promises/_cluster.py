@@ -138,6 +138,9 @@ class Cluster:
     def is_running(self, process: Process) -> bool:
         return not process.clock.dead and process.clock.paused_until <= self.now
 
+    def has_failed(self, release: Release) -> bool:
+        return release in self.history.probations and bool(self.history.probations[release].failure)
+
     # Members
 
     async def bootstrap(self) -> None:
@@ -228,7 +231,7 @@ class Cluster:
 
     def _poll(self) -> None:
         self.clock.callLater(POLL_SECONDS, self._poll)
-        history, has_leader = self.history, False
+        history, has_leader, problems = self.history, False, set[str]()
         self.statuses = {at: each.node.metrics() for at, each in self.processes.items() if self.is_running(each)}
         for at, status in self.statuses.items():
             process = self.processes[at]
@@ -237,9 +240,11 @@ class Cluster:
                 leads = status.leads and 0 < release.number == release.leading and not release.pending
                 has_leader |= leads and not process.is_stopping
                 self._follow_probation(process.release, release, leads)
+            expected = "release_failed" if self.has_failed(process.release) else ""
+            problems |= {each.kind for each in status.problems} - {expected}
         if not has_leader:
             history.replacements.append(Period(self.now - POLL_SECONDS, self.now + POLL_SECONDS))
-        history.problems.append((self.now, {each.kind for one in self.statuses.values() for each in one.problems}))
+        history.problems.append((self.now, problems))
 
     def _follow_probation(self, release: Release, status: ReleaseStatus, leads: bool) -> None:
         if leads or status.failure:

@@ -21,7 +21,7 @@ class Call:
     :param at: the member whose program has made it.
     :param cost: for how many seconds it keeps a member from running other calls.
     :param extra: the arguments after ``seconds``.
-    :param outcome: ``ok``, or the name of the error or of the bug; ``lost`` if the caller's process has ended first.
+    :param outcome: ``ok``, or the name of the error or of the bug; ``lost`` for any error in a process that is ending.
     :param is_in_doubt: whether the caller does not know if it has taken effect.
     """
 
@@ -105,7 +105,7 @@ class History:
     :param outages: the restarts, crashes and pauses.
     :param replacements: when the leader was being replaced, or was migrating.
     :param floods: the calls of each flood above the capacity.
-    :param problems: the kinds that any member has shown, at short intervals.
+    :param problems: the kinds that any member has shown at each poll, except for a failed release that it still has.
     :param statements: the balance and the payments of each account at the end.
     :param violations: those that show without a check.
     :param events: what the operator has done and the members have logged.

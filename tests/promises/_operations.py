@@ -68,7 +68,7 @@ class Rollout(NamedTuple):
         for at in voters + cluster.learners:
             done.append(at)
             await self._restart(cluster, at, release)
-            if _has_failed(cluster, release) and release.moves == cluster.deployed[-1].moves:
+            if cluster.has_failed(release) and release.moves == cluster.deployed[-1].moves:
                 break
         else:
             if not release.broken:
@@ -83,7 +83,7 @@ class Rollout(NamedTuple):
             if (status := cluster.statuses.get(at)) is None or status.release is None:
                 return False
             is_waiting = self.waits_for_probation and status.release.is_on_probation
-            return _has_failed(cluster, release) or (status.ready and not is_waiting)
+            return cluster.has_failed(release) or (status.ready and not is_waiting)
 
         async with _outage(cluster, "restart", at):
             await cluster.stop(at)
@@ -93,10 +93,6 @@ class Rollout(NamedTuple):
         if not await cluster.until(is_done, _ROLLOUT_SECONDS):
             status = cluster.processes[at].node.metrics()
             cluster.violated(3, "a rollout is stuck", f"node {at}: {status.not_ready}; {status.release}")
-
-
-def _has_failed(cluster: Cluster, release: Release) -> bool:
-    return release in cluster.history.probations and bool(cluster.history.probations[release].failure)
 
 
 class Transfer(NamedTuple):

@@ -8,6 +8,7 @@ from random import Random
 from typing import Any, Final, NamedTuple, Self
 
 from twisted.internet.defer import CancelledError, Deferred, gatherResults, succeed
+from twisted.internet.defer import TimeoutError as TimedOut
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
@@ -79,12 +80,13 @@ class Caller:
 
         def ended(result: int | Failure) -> Call:
             call.ended = cluster.now
-            if has_ended():
+            if isinstance(result, Failure) and result.check(TimedOut) and has_ended():
                 return call
             if isinstance(result, Failure):
                 error = result.value
                 call.outcome = error.exception if isinstance(error, CallFailed) else type(error).__name__
                 call.is_in_doubt, call.error = isinstance(error, IndeterminateError), str(error)
+                call.outcome = "lost" if has_ended() else call.outcome
             else:
                 call.outcome, call.is_in_doubt, call.balance = "ok", False, result
             return call
@@ -250,6 +252,7 @@ async def _keep_watching(caller: Caller, at: int, account: int) -> None:
         try:
             async for balance in target.watch(Bank.balance(0, account, 0.001)):
                 live.results.append((cluster.now, balance))
+            live.error = "without an error"
         except CancelledError:
             pass  # it is no longer wanted
         except ConsensusError as error:
