@@ -152,6 +152,7 @@ def test_mistake_in_the_body_of_a_class_is_named(body: str, text: str, monkeypat
         ("class App(ReplicatedDatabase):\n  def db(self): ...", "would hide self.db"),
         ("class App(ReplicatedDatabase): migrations = {1: 'BEGIN'}", "the migration 1 of App: delete line 1"),
         ("class App(ReplicatedDatabase): migrations = {'_zconsensus_verdict': ''}", "the name of a migration of App"),
+        ("class App(ReplicatedDatabase):\n  def _check(self): ...", "App._check has a name that is reserved"),
         ("class App(ReplicatedDatabase, version=2): pass", "App has the unknown keyword version"),
         ("class App(ReplicatedDatabase): migrations = ['']", "App.migrations must be a dict by name"),
         ("class App(ReplicatedDatabase): migrations = {1: '', '1': 'DROP TABLE t'}", "two different migrations"),

@@ -181,7 +181,7 @@ def _problem_with(cls: type, name: str, is_annotated: bool) -> str:
     inherited = next((vars(base)[name] for base in cls.__mro__[1:] if name in vars(base)), None)
     if name in _RESERVED and isinstance(inherited, property):
         return f"would hide self.{name}; choose another name"
-    if name.startswith(OWN_PREFIX):
+    if name.startswith(OWN_PREFIX) or (name[:2] != "__" and isinstance(vars(Replicated).get(name), classmethod)):
         return "has a name that is reserved"
     if isinstance(value, Method):
         if value.name != name:
