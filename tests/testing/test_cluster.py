@@ -196,7 +196,7 @@ class FaultTests(ClusterTestCase):
         self.assertRaises(ValueError, cluster.node, old)
 
     def test_restart_with_an_incompatible_application_fails_and_leaves_the_node_down(self) -> None:
-        old, new = (runpy.run_path(f"{ROOT}/tests/kits/limiter_{number}.py") for number in (1, 2))
+        old, new = (runpy.run_path(f"{ROOT}/tests/kits/applications/limiter_{number}.py") for number in (1, 2))
         cluster = self.cluster(new["limiter"])
         cluster.advance(1)
         self.assertRaises(VersionTooOld, cluster.restart, 1, old["limiter"])

@@ -238,8 +238,8 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     def read_now(self, read: Callable[[Any], Any]) -> Any:
         return read(self.machine)
 
-    def read_index(self, **options: Any) -> Deferred[int]:
-        return self.ensure_linearizable(**options)
+    def read_index(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
+        return self.ensure_linearizable(timeout=timeout, forward=forward)
 
     def ensure_linearizable(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
         return self._do(lambda: self.applied, forward)

@@ -417,7 +417,7 @@ class GuardTests(UpgradeTestCase):
     """A rate limiter that guards its changes."""
 
     def test_example_can_be_upgraded_from_version_1_to_version_2(self) -> None:
-        old, new = (runpy.run_path(f"{ROOT}/tests/kits/limiter_{version}.py") for version in (1, 2))
+        old, new = (runpy.run_path(f"{ROOT}/tests/kits/applications/limiter_{version}.py") for version in (1, 2))
         self.install(old["limiter"])
         self.cluster.bootstrap(1, 2, 3)
         result, nodes = self.cluster.result, self.cluster.nodes

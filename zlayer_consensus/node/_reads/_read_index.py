@@ -83,12 +83,12 @@ class ReadQueue(Part):
         self._held_timer = Timer(node.clock, self._release_held)
 
     def submit(
-        self, action: Callable[[], Any] | None, timeout: float | None, forward: bool, may_run: MayRun = bool
+        self, action: Callable[[], Any] | None, timeout: float | None, forward: bool, may_run: MayRun = lambda: True
     ) -> Read:
         """Add a read. The caller has checked the timeout.
 
         :param action: reads the state, and returns the result. With None, that is the read index.
-        :param may_run: an action needs it.
+        :param may_run: the action waits while this returns False.
         :raises ConsensusError: if the read is refused at once.
         """
         read = self._begin(action, timeout, forward, may_run)
