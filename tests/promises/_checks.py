@@ -17,7 +17,7 @@ QUIET_SECONDS: Final = 62.0
 _ANSWERS: Final = ("ok", "AccountClosed", "ZeroDivisionError", "NewBug")
 """The outcomes that a method gives."""
 _REFUSALS: Final = ("Overloaded", "DeadlineExceeded")
-_FAULTS: Final = ("pause", "crash", "power loss")
+_CRASHES: Final = ("crash", "power loss")
 _SLOW_SECONDS: Final = 0.5
 _AFTERMATH: Final = 1.0
 """The seconds that callers may take to find a new leader."""
@@ -137,7 +137,11 @@ def _good_release(history: History, release: Release, probation: Probation) -> I
         runs = [each for each in history.runs if each.method == probation.failed_method]
         runs = [each for each in runs if each.time <= probation.period.end + 1]
         before = _meets_old_bug(history, (each for each in runs if each.release != release))
-        now = _meets_old_bug(history, (each for each in runs if each.release == release and each.is_at_leader))
+        own = [each for each in runs if each.release == release and each.is_at_leader]
+        # A probation starts again at another member, and after a crash.
+        crashes = [each for each in history.outages if own and each.at == own[-1].at and each.kind in _CRASHES]
+        since = max((each.start for each in crashes if each.start < own[-1].time), default=0)
+        now = _meets_old_bug(history, (each for each in own if each.at == own[-1].at and each.time > since))
         is_more_often = sum(now) >= 10 and sum(now) / len(now) > 1.5 * sum(before) / max(1, len(before))
         if not is_more_often and sum(now[:5]) < 5:
             text = f"{probation.failure}; before, {sum(before)} of {len(before)} calls failed"
@@ -189,7 +193,7 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
 def _replacements(history: History) -> Iterator[Violation]:
     """4: Replacing the leader excuses so much that it needs a cause, and has to end soon after that."""
     causes = history.outages + [Period(each.period.end, each.period.end) for each in history.probations.values()]
-    for each in history.replacements:
+    for each in (each for each in history.replacements if each.start > 0):  # not the first election
         if not _meets(causes, each.start - 10, each.end + 1):
             yield Violation(4, "the leader is lost without a cause", each.end, "")
 
@@ -230,7 +234,7 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
             continue
         due = call.ended
         for attempt, start in enumerate(starts["task", -call.id]):
-            faults = [each for each in history.outages if each.kind in _FAULTS and each.overlaps(call.started, start)]
+            faults = [each for each in history.outages if each.kind in _CRASHES and each.overlaps(call.started, start)]
             is_suspected = attempt > 1 and len(faults) > 1
             if not is_suspected:
                 what = "a task after a new leader" if _meets(history.replacements, due - 60, start) else "a task"
