@@ -79,6 +79,15 @@ class FollowerTests(FloodTestCase):
     def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
         self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
 
+    def test_patient_command_holds_no_hurried_ones_back_that_follow_it(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        calls = []
+        for seconds, timeout in [(0.7, 10), (0, 60), *[(0.05, 1.2)] * 14]:
+            calls.append(self.follower.propose(Mill.grind(seconds), timeout=timeout))
+            self.cluster.run(0.05)
+        outcomes = [each.addErrback(lambda failure: failure.trap(Overloaded)) for each in calls]
+        self.assertEqual(self.cluster.result(gatherResults(outcomes, consumeErrors=True))[:3], [2, 3, 4])
+
     def assert_not_repeated_in_a_long_queue(self, command: zc.Command[Any]) -> None:
         self.propose(Mill.grind(0), self.follower)
         calls, before = [], self.leader.metrics().last.index

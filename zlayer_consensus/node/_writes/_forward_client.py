@@ -10,6 +10,7 @@ import math
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from itertools import islice
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -60,7 +61,7 @@ from .._state._applied import AppliedState
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
 _SPREAD = 0.1
-"""The proposals of a batch were made within this part of the time that the first one has left."""
+"""The proposals of a batch were made within this part of the time that the most urgent one has left."""
 _HOLD, _SHORTEST_HOLD_SECONDS = _SPREAD / 2, 0.025
 """A batch without a reply holds the next one back for this part of that one's time, which thus takes all that wait."""
 _LONGEST_WAIT, _LONGEST_REPLY = 0.75, 0.9
@@ -285,12 +286,13 @@ class ForwardClient(Part):
 
     def _held_until(self, unanswered: list[_Sent]) -> float:
         """Return until when the next batch waits for a reply to those before it."""
-        config, newest, first = self._config, unanswered[-1], self._waiting[0]
+        config, newest = self._config, unanswered[-1]
         if any(each.size > _LARGE_BYTES and each.started_at == newest.started_at for each in unanswered):
             return newest.moved_at + config.bulk_timeout
         if len(unanswered) < config.inflight_forwards:
             return -math.inf
-        hold = max(_SHORTEST_HOLD_SECONDS, _HOLD * (first.deadline - newest.moved_at))
+        deadline = min([each.deadline for each in islice(self._waiting, MAX_FORWARDED)])
+        hold = max(_SHORTEST_HOLD_SECONDS, _HOLD * (deadline - newest.moved_at))
         return newest.moved_at + min(hold, config.election_timeout_min)
 
     def _refuse_late(self, unanswered: list[_Sent], now: float) -> bool:
@@ -320,17 +322,20 @@ class ForwardClient(Part):
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
         batch: list[Proposal] = []
-        size, limit, spread = 0, self._config.max_payload_bytes, 0.0
+        size, limit, now = 0, self._config.max_payload_bytes, self._clock.seconds()
+        most_urgent = self._waiting[0]
         while self._waiting and len(batch) < MAX_FORWARDED:
             proposal = self._waiting[0]
             if proposal.called:  # expired or cancelled, and never sent
                 self._waiting.popleft().release()
                 continue
             size += len(proposal.entry.payload)
-            if batch and (size > limit or abs(proposal.submitted_at - batch[0].submitted_at) > spread):
+            # The reply waits for the last call, and must not come too late for any other.
+            distance = abs(proposal.submitted_at - most_urgent.submitted_at)
+            if batch and (size > limit or distance > _SPREAD * (most_urgent.deadline - now)):
                 break
-            if not batch:  # the reply waits for the last call, and must not come too late for the first
-                spread = _SPREAD * (proposal.deadline - self._clock.seconds())
+            if not batch or proposal.deadline < most_urgent.deadline:
+                most_urgent = proposal
             batch.append(self._waiting.popleft())
         return batch
 
