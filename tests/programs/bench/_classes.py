@@ -39,7 +39,9 @@ class _Classes(ZLayer):
     def __init__(self, directory: str, source: str, application: str, buckets: int) -> None:
         os.makedirs(modules := f"{directory}-modules")
         shutil.copy(Path(__file__).with_name("_calls.py"), f"{modules}/calls.py")
-        path = os.pathsep.join([os.path.abspath(source), modules])
+        # Only the product comes from that checkout, since its tests may be arranged differently.
+        os.symlink(os.path.abspath(f"{source}/zlayer_consensus"), f"{modules}/zlayer_consensus")
+        path = os.pathsep.join([modules, str(ROOT)])
         super().__init__(directory, application=f"calls:{application}", variables={"PYTHONPATH": path})
         self.buckets = buckets
 
