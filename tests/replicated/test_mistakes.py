@@ -79,7 +79,7 @@ def test_client_without_rights_is_told_the_setting_and_nothing_of_keys() -> None
 
 def test_table_of_sqlmodel_is_refused_as_such() -> None:
     as_sqlmodel_sets_it: Any = {"table": True}
-    fields: Any = [("hero", create_model("Hero", __config__=as_sqlmodel_sets_it) | None, None)]
+    fields: Any = [("hero", create_model("Hero", __config__=as_sqlmodel_sets_it) | None, field(default=None))]
     with pytest.raises(TypeError, match="use one without table=True"):
         Cluster(make_dataclass("App", fields, bases=(zc.Replicated,)))
 
