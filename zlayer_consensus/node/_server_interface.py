@@ -152,6 +152,13 @@ class ServerInterface:
 
     # For the daemon alone.
 
+    def is_known_owner(self, session: int, owner: str) -> bool:
+        """Return whether this node's own state shows that a session belongs to a client. An owner never changes.
+
+        :meta private:
+        """
+        return self._runtime.running().applied.sessions.owner_of(session) == owner
+
     def read_index(self, *, timeout: float | None = None, forward: bool | None = None) -> Deferred[int]:
         """Like :meth:`ConsensusNode.ensure_linearizable`, but redirect a client while this member prepares its state.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from twisted.internet.defer import Deferred, execute, fail
 from twisted.logger import Logger
@@ -29,7 +29,6 @@ FEW_VALUES: Final = 1024
 _MAX_MEASURED_BYTES: Final = 128 << 20
 """This is more than all live queries together may take."""
 
-_T = TypeVar("_T")
 Reserve: TypeAlias = Callable[[int], object]
 
 
@@ -60,30 +59,34 @@ class ApplicationCalls:
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         end = self._node.clock.seconds() + timeout
+        try:
+            need(client, Right.WRITE, "propose commands")
+            if not self._is_slow(data):
+                return self._propose(self._encode_again(data), client, session, sequence, end, forward)
+            converting = self._node.serving.convert(partial(self._encode_again, data), len(data), timeout)
+        except BaseException:  # code of the application may raise anything
+            converting = fail()
+        converting.addErrback(self._redirect, data, is_query=False)
+        return converting.addCallback(self._propose, client, session, sequence, end, forward)
 
-        def convert() -> EncodedCommand:
-            # It is encoded again. So no client chooses the bytes in the log, and all limits hold.
-            command = self._decode(self._types.client_command_codec, data, "command")
-            return EncodedCommand(command, self._types.encode_request(command))
+    def _encode_again(self, data: bytes) -> EncodedCommand:
+        """Decode a command, and encode it again. So no client chooses the bytes in the log, and all limits hold."""
+        command = self._decode(self._types.client_command_codec, data, "command")
+        return EncodedCommand(command, self._types.encode_request(command))
 
-        def check(encoded: EncodedCommand) -> Deferred[Applied[bytes]]:
-            frees_space, serving = self._check(client, encoded.command), self._node.serving
+    def _propose(
+        self, encoded: EncodedCommand, client: Principal, session: int, sequence: int, end: float, forward: bool | None
+    ) -> Deferred[Applied[bytes]]:
+        frees_space, serving = self._check(client, encoded.command), self._node.serving
 
-            def propose(seconds: float) -> Deferred[Applied[bytes]]:
-                return serving.propose_encoded(
-                    encoded,
-                    session=session,
-                    sequence=sequence,
-                    timeout=seconds,
-                    forward=forward,
-                    frees_space=frees_space,
-                )
+        def propose(seconds: float) -> Deferred[Applied[bytes]]:
+            return serving.propose_encoded(
+                encoded, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
+            )
 
-            if session and client is not ANYBODY:
-                return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
-            return propose(self.left(end))
-
-        return self._convert(client, Right.WRITE, convert, data, timeout).addCallback(check)
+        if session and client is not ANYBODY and not serving.is_known_owner(session, client.name):
+            return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
+        return propose(self.left(end))
 
     def _check(self, client: Principal, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""
@@ -103,7 +106,12 @@ class ApplicationCalls:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
         end = self._node.clock.seconds() + timeout
         decode = partial(self._decode, self._types.client_query_codec, data, "query")
-        converting = self._convert(client, Right.READ, decode, data, timeout)
+        try:
+            need(client, Right.READ, "send queries")
+        except RequestRefused as error:
+            return fail(error)
+        converting = self._node.serving.convert(decode, len(data), timeout) if self._is_slow(data) else execute(decode)
+        converting.addErrback(self._redirect, data, is_query=True)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
     def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> Deferred[LiveResult]:
@@ -132,18 +140,6 @@ class ApplicationCalls:
     def left(self, end: float) -> float:
         """Return the timeout for the rest of a call that has to end at a certain time."""
         return max(0.001, end - self._node.clock.seconds())
-
-    def _convert(
-        self, client: Principal, right: Right, convert: Callable[[], _T], data: bytes, timeout: float
-    ) -> Deferred[_T]:
-        """Check a client's right, and convert its call: at once, or in a thread if that may take long."""
-        try:
-            need(client, right, "propose commands" if right is Right.WRITE else "send queries")
-        except RequestRefused as error:
-            return fail(error)
-        is_slow = self._is_slow(data)
-        converting = self._node.serving.convert(convert, len(data), timeout) if is_slow else execute(convert)
-        return converting.addErrback(self._redirect, data, right is Right.READ)
 
     def _is_slow(self, data: bytes) -> bool:
         """Return whether a call must not be decoded in the event loop. An unusual encoding may hide its method."""
