@@ -23,9 +23,12 @@ from typing import Any
 import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.web.client import Agent, HTTPConnectionPool
+from twisted.web.iweb import IAgent
 
 import zlayer_consensus
+from tests.kits.applications.payments import InDatabase, InFields
 from zlayer_consensus import Replicated, command, kv, query
+from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.testing import Cluster
 
 PYTHON = 3, 11
@@ -39,7 +42,17 @@ BUDGETS = {
     ("command", 256): 309,
     ("query", 1): 614,
     ("query", 256): 116,
+    ("payment on fields", 1): 2068,
+    ("payment on fields", 256): 579,
+    ("payment on SQLite", 1): 2227,
+    ("payment on SQLite", 256): 655,
+    ("lookup on fields", 1): 1006,
+    ("lookup on fields", 256): 319,
+    ("lookup on SQLite", 1): 1005,
+    ("lookup on SQLite", 256): 358,
 }
+ACCOUNTS = 1024
+"""Each call has another account, so that it finds nothing in a cache."""
 
 
 @dataclass
@@ -56,22 +69,36 @@ class Counter(Replicated):
         return self.value
 
 
+def agent_for(cluster: Cluster[Any, Any, Any]) -> IAgent:
+    network, _, _ = cluster._client_arguments(None)
+    agent: IAgent = Agent.usingEndpointFactory(cluster.clock, network, HTTPConnectionPool(cluster.clock))
+    return agent
+
+
 @contextmanager
 def caller(kind: str) -> Iterator[tuple[Cluster[Any, Any, Any], Callable[[], Deferred[Any]]]]:
-    """Yield a cluster, and a function that makes one call at its leader: over HTTP for the store."""
+    """Yield a cluster, and a function that makes one call at its leader: through a client, except for the counter."""
     if kind in ("command", "query"):
         with Cluster(Counter) as counters:
             node = counters.node()
             yield counters, lambda: node.propose(Counter.add(1)) if kind == "command" else node.query(Counter.read())
-        return
-    with Cluster(kv.APPLICATION) as store:
-        network, _, _ = store._client_arguments(None)
-        pool = HTTPConnectionPool(store.clock)
-        agent = Agent.usingEndpointFactory(store.clock, network, pool)
-        client = kv.KeyValueClient(store.clock, [store.node().client_address], agent=agent)
-        store.wait(client.put("key", "value"))
-        yield store, lambda: client.put("key", "value") if kind == "put" else client.get("key")
-        store.wait(client.close())
+    elif kind in ("put", "get"):
+        with Cluster(kv.APPLICATION) as store:
+            keys = kv.KeyValueClient(store.clock, [store.node().client_address], agent=agent_for(store))
+            store.wait(keys.put("key", "value"))
+            yield store, lambda: keys.put("key", "value") if kind == "put" else keys.get("key")
+            store.wait(keys.close())
+    else:
+        bank: Any = InDatabase if kind.endswith("SQLite") else InFields
+        with Cluster[Any, Any, Any](bank) as cluster:
+            addresses, numbers = [cluster.node().client_address], iter(range(ACCOUNTS))
+            client = ApplicationClient[Any, Any](cluster.clock, bank, addresses, agent=agent_for(cluster))
+            cluster.propose(bank.open(0, ACCOUNTS))
+            if kind.startswith("payment"):
+                yield cluster, lambda: client.propose(bank.pay(next(numbers), 100, "an invoice"))
+            else:
+                yield cluster, lambda: client.query(bank.lookup(next(numbers)))
+            cluster.wait(client.close())
 
 
 @cache
