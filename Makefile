@@ -4,28 +4,35 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
+SMALL_STAMP := $(VENV)/.installed-small
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # Many container images set it. Each of the processes that the tests start would then compile the sources again.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help venv lint format docs unit coverage pythons trial test test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
+.PHONY: help install venv lint format docs unit coverage pythons trial test test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
 
-venv: $(STAMP) ## Make .venv with the project and its tools (PYTHON=... chooses the interpreter)
+# The full installation includes the small one, so it is used if it exists.
+install: $(or $(wildcard $(STAMP)),$(SMALL_STAMP)) ## Make .venv with only the project and pytest, for a first program
+
+venv: $(STAMP) ## Make .venv with the project and all its tools (PYTHON=... chooses the interpreter)
+
+$(SMALL_STAMP): PACKAGES := --editable . pytest
+$(STAMP): PACKAGES := --editable '.[dev]'
 
 # Again only when a file changes that says what is installed. Most modules are never imported, so none is compiled yet.
-$(STAMP): setup.cfg pyproject.toml constraints.txt
+$(SMALL_STAMP) $(STAMP): setup.cfg pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	    echo "$(PYTHON) is missing or older than 3.11; name another one: make PYTHON=python3.12 ..." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { \
 	    echo "$(PYTHON) cannot make virtual environments; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }
 	@echo "Installing into $(VENV) ..."
 	@$(PYTHON) -m venv $(VENV)
-	@$(PIP_INSTALL) --no-compile --constraint constraints.txt --editable '.[dev]'
+	@$(PIP_INSTALL) --no-compile --constraint constraints.txt $(PACKAGES)
 	@touch $@
 
 lint: venv ## Check style, types, private names of Twisted, and the layers
@@ -141,7 +148,7 @@ compat: venv ## Run programs that were written for etcd, and compare the results
 bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/concepts/performance.rst
 	@$(BIN)/python -m tests.programs.bench $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
-demo: venv ## Start a cluster on this machine and show it at work
+demo: install ## Start a cluster on this machine and show it at work
 	@$(BIN)/python -m zlayer_consensus.cli._demo
 
 clean: ## Remove what the targets made

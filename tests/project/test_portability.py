@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -61,8 +62,11 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
 
 
 class MakefileTests(SynchronousTestCase):
-    def test_makefile_needs_only_posix_tools(self) -> None:
-        """The main targets succeed with only a few POSIX tools on PATH, and stubs for Python and its tools."""
+    def make(self, *targets: str) -> list[str]:
+        """Make one target after the other, with only a few POSIX tools on PATH, and stubs for Python and its tools.
+
+        :return: the packages of each installation.
+        """
         directory = Path(self.mktemp()).resolve()
         tools, environment = directory / "tools", directory / "venv"
         tools.mkdir(parents=True)
@@ -70,11 +74,26 @@ class MakefileTests(SynchronousTestCase):
         for name in ("make", "sed", "expand", "touch", "echo"):
             (tools / name).symlink_to(shutil.which(name) or self.skipTest(f"needs {name}"))
         for name in ("python", "ruff", "mypy", "lint-imports", "sphinx-build"):
-            (environment / "bin" / name).write_text("#!/bin/sh\n", encoding="ascii")
+            (environment / "bin" / name).write_text('#!/bin/sh\necho "$@"\n', encoding="ascii")
             (environment / "bin" / name).chmod(0o700)
-        command = ["make", f"VENV={environment}", f"PYTHON={environment}/bin/python", "help", "demo", "test"]
-        done = subprocess.run(command, cwd=ROOT, env={"PATH": str(tools)}, capture_output=True, text=True, check=False)
-        self.assertEqual((done.returncode, done.stderr), (0, ""))
+        command = ["make", f"VENV={environment}", f"PYTHON={environment}/bin/python"]
+        installed: list[str] = []
+        for target in targets:
+            done = subprocess.run(
+                [*command, target], cwd=ROOT, env={"PATH": str(tools)}, capture_output=True, text=True, check=False
+            )
+            self.assertEqual((done.returncode, done.stderr), (0, ""))
+            installed += re.findall(r"pip install .* --editable (.*)", done.stdout)
+        return installed
+
+    def test_makefile_needs_only_posix_tools(self) -> None:
+        self.make("help", "demo", "test")
+
+    def test_demo_installs_few_packages_and_the_checks_add_their_tools(self) -> None:
+        self.assertEqual(self.make("demo", "install", "test"), [". pytest", ".[dev]"])
+
+    def test_demo_installs_nothing_after_the_checks(self) -> None:
+        self.assertEqual(self.make("test", "demo", "install"), [".[dev]"])
 
     def test_makefile_uses_no_features_newer_than_gnu_make_3_81(self) -> None:
         """macOS ships GNU Make 3.81."""
