@@ -295,7 +295,8 @@ class DocumentedCommandTests(SynchronousTestCase):
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
         expected = ["^1$", "^2$", " 2 passed", "^1$", "^1$", "^1$", "^the end"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
-        self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses the live query, which runs in the background
+        self.assertEqual((machines.home / "values.log").read_text(encoding="utf-8"), "0\n1\n2\n")
+        self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
 
     def test_every_page_with_commands_has_a_test(self) -> None:
