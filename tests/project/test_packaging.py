@@ -139,7 +139,7 @@ class CommandImportTests(SynchronousTestCase):
             "import sys\n"
             "from importlib import import_module\n"
             "from zlayer_consensus.cli._program import _COMMANDS\n"
-            "for module, _ in _COMMANDS.values():\n"
+            "for module, _ in (each for section in _COMMANDS.values() for each in section.values()):\n"
             "    import_module(f'zlayer_consensus.cli.{module}')\n"
             "import zlayer_consensus.daemon._config._parser\n"
             "print(*sys.modules)\n"

@@ -10,36 +10,42 @@ import click
 from ._exit import exit_codes
 
 _COMMANDS: Final = {
-    "dev": ("_dev", "Run a cluster on this machine, for development."),
-    "init": ("_init", "Write the files of a new cluster."),
-    "certs": ("_certs", "Create certificates for the nodes of a cluster."),
-    "bootstrap": ("_cluster._member", "Have the waiting nodes of a new cluster create it, once."),
-    "status": ("_cluster._status", "Show all members: who leads, who lags, who is missing."),
-    "doctor": ("_cluster._doctor", "Diagnose a cluster or a node, and suggest fixes."),
-    "member": ("_cluster._member", "Show, add, promote, move, replace and remove members."),
-    "transfer": ("_cluster._member", "Transfer leadership to another member."),
-    "snapshot": ("_cluster._member", "Make members save their state now."),
-    "get": ("_cluster._keys", "Print the value of a key."),
-    "put": ("_cluster._keys", "Set a key."),
-    "del": ("_cluster._keys", "Delete keys."),
-    "range": ("_cluster._keys", "Print all keys that begin with a prefix, and their values."),
-    "txn": ("_cluster._keys", "Run several operations atomically, depending on conditions."),
-    "watch": ("_cluster._keys", "Print the changes of keys as they happen."),
-    "history": ("_cluster._keys", "Show or set how many past changes the store keeps."),
-    "lease": ("_cluster._lease", "Grant, renew, show and revoke leases."),
-    "lock": ("_cluster._lock", "Run a command while holding a lock."),
-    "propose": ("_cluster._calls", "Propose a command of your application."),
-    "query": ("_cluster._calls", "Send a query to your application."),
-    "fields": ("_cluster._data", "List the fields of your application, or print one."),
-    "sql": ("_cluster._data", "Run SQL on the database of your application."),
-    "timers": ("_cluster._data", "List, cancel and run timers, schedules and tasks."),
-    "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
-    "check": ("_check", "Try a release of your application on the data in a backup."),
-    "restore": ("_restore", "Create a new cluster from backups, or from an SQLite file."),
-    "export": ("_sqlite", "Write the database in a backup to an SQLite file."),
-    "log": ("_log._group", "Inspect the log and the snapshots of a node."),
+    "Develop and call an application": {
+        "dev": ("_dev", "Run a cluster on this machine, for development."),
+        "propose": ("_cluster._calls", "Propose a command of your application."),
+        "query": ("_cluster._calls", "Send a query to your application."),
+        "fields": ("_cluster._data", "List the fields of your application, or print one."),
+        "sql": ("_cluster._data", "Run SQL on the database of your application."),
+        "timers": ("_cluster._data", "List, cancel and run timers, schedules and tasks."),
+        "check": ("_check", "Try a release of your application on the data in a backup."),
+    },
+    "Operate a cluster": {
+        "init": ("_init", "Write the files of a new cluster."),
+        "certs": ("_certs", "Create certificates for the nodes of a cluster."),
+        "bootstrap": ("_cluster._member", "Create a new cluster from nodes that are waiting for it."),
+        "status": ("_cluster._status", "Show all members: who leads, who lags, who is missing."),
+        "doctor": ("_cluster._doctor", "Diagnose a cluster or a node, and suggest fixes."),
+        "member": ("_cluster._member", "Show, add, promote, move, replace and remove members."),
+        "transfer": ("_cluster._member", "Transfer leadership to another member."),
+        "snapshot": ("_cluster._member", "Make members save their state now."),
+        "backup": ("_backup", "Save a running cluster, or the data of a stopped node, in a file."),
+        "restore": ("_restore", "Create a new cluster from backups, or from an SQLite file."),
+        "export": ("_sqlite", "Write the database in a backup to an SQLite file."),
+        "log": ("_log._group", "Inspect the log and the snapshots of a node."),
+    },
+    "Use the key-value store": {
+        "get": ("_cluster._keys", "Print the value of a key."),
+        "put": ("_cluster._keys", "Set a key."),
+        "del": ("_cluster._keys", "Delete keys."),
+        "range": ("_cluster._keys", "Print all keys that begin with a prefix, and their values."),
+        "txn": ("_cluster._keys", "Run several operations atomically, depending on conditions."),
+        "watch": ("_cluster._keys", "Print the changes of keys as they happen."),
+        "history": ("_cluster._keys", "Show or set how many past changes the store keeps."),
+        "lease": ("_cluster._lease", "Grant, renew, show and revoke leases."),
+        "lock": ("_cluster._lock", "Run a command while holding a lock."),
+    },
 }
-"""For each command: the module that defines it as ``NAME_command``, and its summary in the help."""
+"""The sections of the help. Each command has the module that defines it as ``NAME_command``, and its summary."""
 
 
 class _Listed(click.Command):
@@ -68,6 +74,13 @@ class _Program(click.Group):
         with exit_codes():
             return super().invoke(ctx)
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands in sections, whose columns are aligned with each other."""
+        width = max(map(len, self.commands))
+        for title, commands in _COMMANDS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, (_, summary) in commands.items()])
+
 
 @click.group(
     cls=_Program,
@@ -79,5 +92,6 @@ def program() -> None:
     """Set up, use, administer, back up and restore a zlayer-consensus cluster."""
 
 
-for name, (module, summary) in _COMMANDS.items():
-    program.add_command(_Listed(name, module, summary))
+for section in _COMMANDS.values():
+    for name, (module, summary) in section.items():
+        program.add_command(_Listed(name, module, summary))

@@ -440,9 +440,11 @@ class ClusterCommandTests(RemoteTestCase):
         addresses = [each["client_address"] for each in self.run_json("member", "list")]
         self.assertEqual([row[head.index("CLIENT") :] for row in rows], addresses)
 
-    def test_help_ends_with_the_commands_and_one_hint(self) -> None:
-        *_, commands, hint = self.run_program("--help").stdout.split("\n\n")
-        self.assertIn("\n  status ", commands)
+    def test_help_ends_with_the_commands_by_subject_and_one_hint(self) -> None:
+        *_, application, cluster, store, hint = self.run_program("--help").stdout.split("\n\n")
+        self.assertRegex(application, "(?s)application:.*\n  propose ")
+        self.assertRegex(cluster, "(?s)cluster:.*\n  status ")
+        self.assertRegex(store, "(?s)store:.*\n  watch ")
         self.assertIn("COMMAND --help", hint)
 
     def test_member_commands_add_move_replace_and_remove_members(self) -> None:
