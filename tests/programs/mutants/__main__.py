@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import json
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
-from ._patch import BadPatch, Mutant, load_all
+from ._patch import PATCHES, BadPatch, Mutant, load_all
 from ._runner import Result, RunFailed, kill_all, run
 
 _NOT_CAUGHT, _USAGE = 1, 2
+_KNOWN_SEEDS = PATCHES.with_name("seeds.json")
+"""For each mutant, the seed that has found it last. After a change of the code, that seed still has the same faults."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -21,6 +24,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--jobs", type=_positive, default=1, help="processes (default: 1)")
     parser.add_argument("--timeout", type=_positive, default=3600, help="seconds for each (default: 3600)")
     parser.add_argument("--list", action="store_true", help="list the mutants without running them")
+    parser.add_argument("--save", action="store_true", help="keep the seeds that fail, to try them first next time")
     options = parser.parse_args(arguments)
     try:
         mutants = load_all()
@@ -35,7 +39,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for mutant in chosen:
             print(f"{mutant.name:<26} {', '.join(mutant.hazards):<18} {mutant.breaks}")
         return 0
-    results, failures = _run_all(chosen, options)
+    known: dict[str, int] = json.loads(_KNOWN_SEEDS.read_text())
+    results, failures = _run_all(chosen, known, options)
+    if options.save:
+        known |= {each.mutant.name: each.seed for each in results if each.caught}
+        _KNOWN_SEEDS.write_text(json.dumps({name: known[name] for name in mutants if known.get(name)}, indent=1) + "\n")
     missed = [result.mutant.name for result in results if not result.caught]
     print(f"{len(results) - len(missed)} of {len(chosen)} mutants were caught")
     if missed:
@@ -45,13 +53,18 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _NOT_CAUGHT if missed else 0
 
 
-def _run_all(mutants: list[Mutant], options: argparse.Namespace) -> tuple[list[Result], int]:
+def _run_all(mutants: list[Mutant], known: dict[str, int], options: argparse.Namespace) -> tuple[list[Result], int]:
     """Run the mutants in parallel, so that each can try its seeds in order and find the lowest that fails."""
     inner = max(1, options.jobs // len(mutants))
     results: list[Result] = []
     failures = 0
     with ThreadPoolExecutor(options.jobs) as pool:
-        runs = [pool.submit(run, each, last=options.seeds, jobs=inner, timeout=options.timeout) for each in mutants]
+        runs = [
+            pool.submit(
+                run, each, known=known.get(each.name, 0), last=options.seeds, jobs=inner, timeout=options.timeout
+            )
+            for each in mutants
+        ]
         try:
             for done in as_completed(runs):
                 try:

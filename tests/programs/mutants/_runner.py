@@ -15,6 +15,7 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 from tests import ROOT
@@ -62,11 +63,12 @@ class Result:
         return self.verdict in (*CAUGHT.values(), "test")
 
 
-def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
+def run(mutant: Mutant, *, known: int, last: int, jobs: int, timeout: float) -> Result:
     """Simulate a mutant until a seed fails or all seeds have run.
 
+    :param known: a seed to try before the others, because it has found the bug before; 0 if there is none.
     :param last: the last seed; the first is 1.
-    :param jobs: processes of the simulator. With one, the seed that is found is the lowest that fails.
+    :param jobs: processes of the simulator.
     :param timeout: seconds after which a run counts as hung.
     :raises BadPatch: if the patch does not fit the code.
     :raises RunFailed: if there is no verdict.
@@ -79,9 +81,11 @@ def run(mutant: Mutant, *, last: int, jobs: int, timeout: float) -> Result:
             verdict = "survived" if _test_passes(copy, mutant.test, timeout) else "test"
             verdict = verdict if _test_passes(ROOT, mutant.test, timeout) else "unrelated"
             return Result(mutant, verdict, time.monotonic() - started, 0)
-        scenario = ["--scenario", mutant.scenario] if mutant.scenario else []
-        options = ["--seeds", f"1..{last}", "--first", "--no-shrink", "--jobs", str(jobs), *scenario]
-        code, output = _simulate(copy, options, timeout)
+        scenario = ("--scenario", mutant.scenario) if mutant.scenario else ()
+        options = ["--first", "--no-shrink", *scenario, "--seeds"]
+        code, output = _simulate(copy, [*options, str(known), "--jobs", "1"], timeout) if known else (_PASSED, "")
+        if code not in CAUGHT:
+            code, output = _simulate(copy, [*options, f"1..{last}", "--jobs", str(jobs)], timeout)
         seconds = time.monotonic() - started
         if code is None:
             return Result(mutant, "hung", seconds, last)
@@ -183,7 +187,8 @@ def kill_all() -> None:
         _kill(process)
 
 
-def _passes(copy: Path, seed: int, scenario: list[str], timeout: float) -> bool:
+@cache
+def _passes(copy: Path, seed: int, scenario: tuple[str, ...], timeout: float) -> bool:
     code, output = _simulate(copy, ["--seeds", f"{seed}..{seed}", "--no-shrink", "--jobs", "1", *scenario], timeout)
     if code not in (_PASSED, _VACUOUS, None, *CAUGHT):
         raise RunFailed(f"seed {seed} without a bug: the simulator ended with {code}:\n{output[-_TAIL:]}")
