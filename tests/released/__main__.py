@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater, react
 
 from tests.kits.network.relay import Relay
 from tests.kits.system import free_ports
-from zlayer_consensus import CallFailed, ConsensusConfig, InitialMember, node_service
+from zlayer_consensus import Application, CallFailed, ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.kv import KeyValueClient
@@ -25,7 +25,7 @@ from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames
 
-from ._cases import CASES, RELEASES, Case, as_text, fields_of, unpack
+from ._cases import CASES, RELEASES, Add, Case, LaterShelves, Shelves, as_text, fields_of, unpack
 from ._requests import HEAD_END, http_messages, record_requests
 
 _CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
@@ -95,6 +95,50 @@ def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
     return member
 
 
+def _pack(directory: Path, case: Path) -> None:
+    case.mkdir()
+    with tarfile.open(case / "data.tar.xz", "w:xz") as archive:
+        archive.add(directory, "data", filter=_without_owner)
+
+
+async def _write_deploy(reactor: Any, out: Path, work: Path) -> Relay:
+    """Deploy a later release at the only voter, so that a learner forwards a query. Return the relay to the voter."""
+    ports = free_ports(2)
+    relay = Relay(reactor, f"127.0.0.1:{ports[0]}", record=True)
+    addresses = {1: relay.address, 2: f"127.0.0.1:{ports[1]}"}
+
+    def start(node_id: int, release: type[Shelves]) -> Any:
+        service = node_service(
+            node_id,
+            [InitialMember(node_id, addresses[node_id])],
+            work / f"node-{node_id}",
+            Application(release),
+            reactor=reactor,
+            config=_CONFIG,
+            join=() if node_id == 1 else [relay.address],
+            listen={"peer": f"tcp:{ports[node_id - 1]}:interface=127.0.0.1"},
+        )
+        service.startService()
+        return service
+
+    voter, learner = start(1, Shelves), start(2, Shelves)
+    await voter.node.wait.ready(timeout=60)
+    await voter.node.add_learner(2, addresses[2])
+    await voter.node.propose(Shelves.add("nut", 2))
+    await voter.stopService()
+    voter = start(1, LaterShelves)
+    await voter.node.wait.ready(timeout=60)
+    await voter.node.propose(LaterShelves.order(Add("nut", 3)))
+    await voter.node.snapshot()
+    await voter.node.propose(LaterShelves.order(Add("nut", 5)))
+    await learner.node.query(Shelves.counts())
+    await deferLater(reactor, 2)
+    _pack(work / "node-1", out / "deploy")
+    await gatherResults([voter.stopService(), learner.stopService()])
+    await relay.close()
+    return relay
+
+
 async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> list[Relay]:
     """Take a cluster through every RPC that its application needs, and return the relays to its members.
 
@@ -155,9 +199,7 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
     await deferLater(reactor, 2)  # the log records a digest, which a node checks at its start
 
     # While the node runs, because it takes another snapshot when it stops.
-    (out / name).mkdir()
-    with tarfile.open(out / name / "data.tar.xz", "w:xz") as archive:
-        archive.add(work / "node-1", "data", filter=_without_owner)
+    _pack(work / "node-1", out / name)
     with (out / name / "state.backup").open("wb") as file:
         await admin.backup(file.write)
     _take_batches(front)
@@ -185,7 +227,8 @@ async def main(reactor: Any) -> None:
         with TemporaryDirectory() as work:
             requests = await record_requests(reactor, unpack(Path(out, "kv"), Path(work)))
         Path(out, "kv", "requests.json").write_text(json.dumps(requests, indent=1) + "\n")
-        members = _members_recording(relays["kv"])
+        with TemporaryDirectory() as work:
+            members = _members_recording([*relays["kv"], await _write_deploy(reactor, Path(out), Path(work))])
         Path(out, "members.json").write_text(json.dumps(members, indent=1) + "\n")
         copytree(out, target).chmod(0o755)
 

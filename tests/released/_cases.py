@@ -92,6 +92,33 @@ class Shelves(zc.Replicated):
         return self.stock.counts
 
 
+def _double(data: dict[str, Any]) -> None:
+    data["stock"]["counts"] = {item: 2 * count for item, count in data["stock"]["counts"].items()}
+
+
+@dataclass
+class LaterShelves(Shelves, name="Shelves"):
+    """A later release, with a migration, an index and a task that never succeeds."""
+
+    migrations = MappingProxyType({"double": _double})
+    orders: dict[int, Add] = field(default_factory=dict)
+    by_item = zc.Index(orders, "item")
+
+    @zc.command
+    def order(self, order: Add) -> None:
+        self.orders[len(self.orders)] = order
+        self._send.enqueue(order)
+
+    @zc.task
+    @staticmethod
+    def _send(order: Add) -> None:
+        raise Bug
+
+    @zc.query
+    def ordered(self, item: str) -> list[int]:
+        return [each.count for each in self.by_item(item).values()]
+
+
 class Warehouse(ReplicatedDatabase):
     migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
 

@@ -23,7 +23,7 @@ import msgspec
 from tests.kits.cli import CliTestCase
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import free_ports
-from zlayer_consensus import InitialMember, blocking, node_service
+from zlayer_consensus import Application, InitialMember, blocking, node_service
 from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
@@ -35,7 +35,7 @@ from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
 from zlayer_consensus.storage import RealFileSystem, saved_state
 
-from ._cases import ALL_CASES, CASES, RELEASES, Shelves, Warehouse, fields_of, unpack
+from ._cases import ALL_CASES, CASES, RELEASES, LaterShelves, Shelves, Warehouse, fields_of, unpack
 
 _TIMEOUT = 60.0
 _MEMBER = "1=127.0.0.1:7001,127.0.0.1:8001"
@@ -288,3 +288,13 @@ class CurrentVersionTests(LastReleaseTests):
 
     def test_compatibility_data_has_been_recorded_for_the_current_version(self) -> None:
         self.assertTrue(self.release.is_dir(), "run python -m tests.released")
+
+    def test_class_keeps_its_migration_its_index_and_its_tasks(self) -> None:
+        with served(Application(LaterShelves), self.unpack("deploy")) as address:
+            with blocking.ApplicationClient(LaterShelves, [address], discover=False, timeout=_TIMEOUT) as client:
+                self.assertEqual(client.query(LaterShelves.counts()), {"nut": 4})
+                self.assertEqual(client.query(LaterShelves.ordered("nut")), [3, 5])
+            with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
+                tasks = admin.status().tasks["_send"]
+        self.assertEqual(tasks.waiting + tasks.running, 2)
+        self.flushLoggedErrors()
