@@ -82,8 +82,10 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
         here.
     :raises CborError: if ``data`` is not exactly one item that the strict rules allow.
     """
-    if max_items is not None:
+    if max_items is not None and len(data) > max_items:
         check_count(data, max_items)
+    if data and len(data) == _SCALAR_BYTES.get(data[0]):  # setting up the strict decoder would take most of the time
+        return cbor2.loads(bytes(data))
     try:
         # Only the stream decoder reports where an item ends, and it is three times slower. Instead, decode a list of
         # the item and a random sentinel: if the data has trailing bytes, the second item is not the sentinel.
@@ -121,6 +123,8 @@ def _steps() -> Iterator[int]:
 
 
 _STEPS = tuple(_steps())
+_SCALAR_BYTES = {first: _STEPS[first] for first in (*range(0x3B), 0xF4, 0xF5, 0xF6)}
+"""By its initial byte, the length of an integer, a boolean or None that cannot break any of the strict rules."""
 
 
 def check_count(data: bytes, limit: int) -> None:

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 from ...errors import ConversionError
 from .. import cbor
 from ..method_calls import without_unset
-from ..plain import CBOR_DEPTH, LONG, MAX_DEPTH, PlainCodec, Problem, TooLarge, Walk
+from ..plain import CBOR_DEPTH, LONG, MAX_DEPTH, PlainCodec, Problem, TooLarge, Walk, dumps
 from ..shapes import Shape
 from ._constraints import constraint_of
 from ._declared import Configure, declared_name, field_names, form_of, is_class_type, members_of, without_aliases
@@ -236,6 +236,8 @@ class TypedCodec(_WithForm):
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`."""
+        if self.form.is_simple(value):
+            return dumps(value)
         walk = Walk(self._max_size, self._max_depth, max_bytes=self._max_bytes)
         data = self._dumps(self._write(value, walk), walk)
         if walk.needs_round_trip:
@@ -244,6 +246,8 @@ class TypedCodec(_WithForm):
 
     def copy(self, value: Any) -> Any:
         """See :meth:`Codec.copy`."""
+        if self.form.is_simple(value):
+            return value
         walk = Walk(self._max_size, self._max_depth, max_bytes=self._max_bytes)
         wire = self._write(value, walk)
         if walk.needs_round_trip:

@@ -279,9 +279,13 @@ class FieldCodec:
 
     def encode(self, value: Any, key: Any) -> bytes:
         """Encode an item, or the value of the field."""
-        walk = Walk(self.room + MAX_ENTRY_BYTES, max_bytes=self.room)  # it also counts defaults, which take no bytes
         try:
-            data = walk.dumps(_write(self._item, value, walk))
+            if self._item.is_simple(value):
+                data = dumps(value)
+            else:
+                # The walk also counts defaults, which take no bytes.
+                walk = Walk(self.room + MAX_ENTRY_BYTES, max_bytes=self.room)
+                data = walk.dumps(_write(self._item, value, walk))
         except Problem as problem:
             raise self.error(problem, key) from problem.__cause__
         except (CborError, TooLarge):
@@ -315,6 +319,8 @@ class FieldCodec:
 
     def encode_key(self, key: Any, old: Stored | None = None) -> Any:
         """Return the key of a table for a key of the application. It is new, unless the table ``old`` has it."""
+        if self._key.is_simple(key):
+            return key
         key = self.standard_key(key)
         try:
             wire = _write(self._key, key, walk := Walk(max_bytes=MAX_ENTRY_BYTES))

@@ -7,7 +7,18 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from ..._encoding import cbor
-from ..._encoding.plain import CBOR_DEPTH, MARKERS, Walk, dumps, has_text_keys, open_container, unwrap, wrap
+from ..._encoding.plain import (
+    CBOR_DEPTH,
+    INT_MAX,
+    INT_MIN,
+    MARKERS,
+    Walk,
+    dumps,
+    has_text_keys,
+    open_container,
+    unwrap,
+    wrap,
+)
 from .._index import DeclaredIndex, Entry, Lookup
 from ._indexes import Indexes
 
@@ -105,7 +116,7 @@ def to_key(wire: Any) -> Any:
 def from_key(key: Any) -> Any:
     """Return the wire form of a key of a table."""
     kind = type(key)
-    if kind in _SIMPLE:
+    if kind in _SIMPLE or (kind is int and INT_MIN <= key <= INT_MAX):
         return key
     if kind is tuple:
         return {MARKERS[tuple]: list(map(from_key, key))}
