@@ -51,7 +51,7 @@ class Sessions:
         self._registration = Event[None](), -math.inf
         """The end of the latest registration, and until when others wait for it."""
 
-    async def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
+    def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> Awaitable[_T]:
         """Send a write in a session.
 
         :param send: sends the write with a session and a sequence within some seconds, and may retry. It may raise
@@ -59,7 +59,7 @@ class Sessions:
             With the session 0, it must not retry after an unknown outcome.
         :raises DeadlineExceeded: if the write was not sent in time.
         """
-        return await self._slots.run(partial(self._write, send), timeout)
+        return self._slots.run(partial(self._write, send), timeout)
 
     async def _write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
         seconds = self._timing.seconds

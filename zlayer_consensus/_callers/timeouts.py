@@ -24,7 +24,7 @@ def check_timeout(seconds: object, *, is_wait: bool = False) -> None:
     """
     if seconds is None or (is_wait and seconds == 0 and seconds is not False):
         return
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds <= MAX_TIMEOUT:
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= MAX_TIMEOUT:
         least = "from 0" if is_wait else "above 0 and"
         raise ValueError(f"a timeout must be a number of seconds {least} up to {MAX_TIMEOUT}, not {seconds!r}")
 

@@ -16,5 +16,5 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     It connects at the first call. ``async with`` closes it.
     """
 
-    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return await getattr(self._calls, name)(*args, **kwargs)
+    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(self._calls, name)(*args, **kwargs)

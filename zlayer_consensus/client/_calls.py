@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Annotated, Any, Final, TypeVar
 
@@ -61,13 +61,13 @@ class Calls:
         """Send a call for live queries, if possible to a certain member."""
         return await self._send(data, (CallKind.WATCH, 0, 0), timeout, Retry.ALWAYS, parse, member=member)
 
-    async def _send_command(
+    def _send_command(
         self, data: bytes, parse: Callable[[CallResponse], _T], timeout: float, session: int, sequence: int, left: float
-    ) -> _T:
+    ) -> Awaitable[_T]:
         retry = Retry.IN_SESSION if session else Retry.UNLESS_DONE
-        return await self._send(data, (CallKind.COMMAND, session, sequence), left, retry, parse, call_timeout=timeout)
+        return self._send(data, (CallKind.COMMAND, session, sequence), left, retry, parse, call_timeout=timeout)
 
-    async def _send(
+    def _send(
         self,
         data: bytes,
         call: tuple[CallKind, int, int],
@@ -77,7 +77,7 @@ class Calls:
         silence: float | None = None,
         member: str = "",
         call_timeout: float = 0.0,
-    ) -> _T:
+    ) -> Awaitable[_T]:
         request = Request(
             "POST",
             "/v1/calls",
@@ -99,7 +99,7 @@ class Calls:
                 raise ValueError("a reply to this call cannot have this status")
             return parse(response)
 
-        return await self._members.send(request, timeout, retry, parse_reply)
+        return self._members.send(request, timeout, retry, parse_reply)
 
     async def _register(self, timeout: float) -> int:
         return await self._members.send(_REGISTER, timeout, Retry.ALWAYS, json_field("session", _SESSION))

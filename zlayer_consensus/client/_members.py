@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from enum import Enum
 from random import Random
@@ -151,21 +151,18 @@ class Members:
         # A write that is sent at the last moment would only turn a definite failure into an unknown outcome.
         last_start = end - reply_margin(timeout)
         attempts = _Attempts(retry, request.silence or self._silence)
-        delays = retry_delays()
-        pause = next(delays)
         tried: set[str] = set()
         while True:
             if self._driver.closed.is_set:
                 raise attempts.error(ClientClosed())
             started = self._driver.seconds()
-            url, *others = [each for each in self._order(request.member) if each not in tried] or [""]
+            url = self._next_member(request.member, tried)
             if not url and attempts.foreign.issuperset(self._cluster.given):
                 raise attempts.error(WrongCluster(self.caller.cluster.id))
             if (refusal := self._overload_for(request, attempts, end)) is not None:
                 raise refusal
-            if not url and retry is not Retry.NEVER and last_start - started > max(pause, attempts.wait):
-                await wait(self._driver, max(pause, attempts.wait), self._driver.closed)
-                pause = next(delays)
+            if not url and retry is not Retry.NEVER and last_start - started > (pause := attempts.next_pause()):
+                await wait(self._driver, pause, self._driver.closed)
                 tried.clear()
                 continue
             if not url or started >= last_start:
@@ -176,7 +173,7 @@ class Members:
                 raise failure
             tried.add(url)
             silence = attempts.silence
-            if retry is Retry.NEVER and not others:
+            if retry is Retry.NEVER and not self._next_member(request.member, tried):
                 attempts.silence = timeout  # no later attempt needs the time
             try:
                 response = await self._attempt(url, request, attempts, end, on_chunk)
@@ -289,6 +286,12 @@ class Members:
         """Avoid the member that requests go to."""
         self.avoid(self._cluster.current)
 
+    def _next_member(self, first: str, tried: set[str]) -> str:
+        """Return the best member that has not been tried, or an empty string."""
+        if not (tried or self._silent):
+            return first or self._cluster.current
+        return next((each for each in self._order(first) if each not in tried), "")
+
     def _order(self, first: str = "") -> list[str]:
         """Return the members to ask, the best one first."""
         now = self._driver.seconds()
@@ -376,6 +379,12 @@ class _Attempts:
         """Why an attempt may have changed something; empty if none has."""
         self.wait = 0.0
         """Seconds to wait, from the Retry-After header of an overloaded member."""
+        self._delays: Iterator[float] | None = None
+
+    def next_pause(self) -> float:
+        """Return the seconds before all members are tried again."""
+        self._delays = self._delays or retry_delays()
+        return max(next(self._delays), self.wait)
 
     @property
     def is_in_doubt(self) -> bool:
