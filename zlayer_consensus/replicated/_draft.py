@@ -158,7 +158,7 @@ class Draft:
 
     def evaluate(self, call: bytes, context: ApplyContext, max_bytes: int) -> Evaluation:
         """See :meth:`IDraft.evaluate`."""
-        return self._evaluate(partial(self._decode, call), context, max_bytes, {})
+        return self._evaluate(call, context, max_bytes, {})
 
     def next_due(self, context: ApplyContext) -> IStoredCall | None:
         """See :meth:`IDraft.next_due`."""
@@ -178,8 +178,8 @@ class Draft:
         """See :meth:`IDraft.evaluate_stored`."""
         assert isinstance(stored, _Due)
         try:
-            decode = partial(self._decode, self._types.without_unknown_defaults(stored.stored))
-            evaluation = self._evaluate(decode, context, max_bytes, stored.after("", context))
+            call = self._types.without_unknown_defaults(stored.stored)
+            evaluation = self._evaluate(call, context, max_bytes, stored.after("", context))
         except UnknownCall as error:  # a later release may know it again
             evaluation = Evaluation(error=error)
         if isinstance(evaluation.error, ValueRefused):
@@ -200,18 +200,18 @@ class Draft:
         return call
 
     def _evaluate(
-        self, decode: Callable[[], Call], context: ApplyContext, max_bytes: int, changed: dict[bytes, bytes | None]
+        self, encoded: bytes, context: ApplyContext, max_bytes: int, changed: dict[bytes, bytes | None]
     ) -> Evaluation:
         """Run a call. ``changed`` has the changes of the records to which it adds its own."""
         result = changes = b""
         calls = StoredCalls(self._types, self._records, context, self._cluster_id, max_bytes, self._for_members)
-        unused = [decode()]
+        unused = [self._decode(encoded)]
 
         def run(instance: object, db: object) -> None:
             nonlocal result
             # A workspace may discard a run, and start another. The first may have changed its arguments.
             calls.start(changed)
-            call = unused.pop() if unused else decode()
+            call = unused.pop() if unused else self._decode(encoded)
             running = Running(instance, context, calls, db, self._workspace.watch)
             result = self._definition.run(call, running, self._types.response_codec(call).encode)
             calls.check()
@@ -228,7 +228,8 @@ class Draft:
             self._workspace.run(run, calls, accept)
         except BaseException as error:
             return self._failed(error)
-        self._records.update(calls.changed.items())
+        if calls.changed:
+            self._records.update(calls.changed.items())
         if self._on_write:
             self._on_write = self._release.on_write(self._records.releases)
         return Evaluation(result, None, changes)

@@ -8,8 +8,9 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, overload
 
+from msgspec import Struct
 from typing_extensions import TypeVar
 
 from .._encoding.method_calls import ENCODED_UNSET
@@ -229,7 +230,7 @@ def current_task() -> TaskInfo:
     return found
 
 
-class Running(NamedTuple):
+class Running(Struct, frozen=True):
     """The call that is being executed. ``context``, ``calls`` and ``watch`` are None in a query.
 
     :param watch: :meth:`Workspace.watch`.

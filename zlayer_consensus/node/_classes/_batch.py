@@ -6,6 +6,7 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from typing import Final, NamedTuple
 
 import attrs
+from msgspec import Struct
 
 from ..._encoding.method_calls import method_in
 from ..._encoding.plain import TooLarge
@@ -16,7 +17,7 @@ from .._execution._method_counts import SLOW_SECONDS
 from .._execution._proposal import MAX_FREEING_BYTES
 from .._execution._replies import kept_failure, kept_refusal, kept_result
 from .._execution._runner import Job, still_running_error
-from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, encode_calls, next_checksum
+from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, SharedCall, encode_calls, next_checksum
 from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
@@ -27,7 +28,7 @@ _SHARED_OUTCOME_BYTES: Final = 1024
 """A call with a larger outcome gets an entry of its own, because a follower finds such a result by its index."""
 
 
-class Call(NamedTuple):
+class Call(Struct, frozen=True):
     """The command of a client.
 
     :param is_new: whether it is new to its session, so that it runs.
@@ -40,8 +41,7 @@ class Call(NamedTuple):
     timeout: float
 
 
-@attrs.define
-class CallOutcome:
+class CallOutcome(Struct):
     """What has come of one call of a batch.
 
     :param outcome: as a session keeps it; empty for a repetition; or the error of a call that is in no entry.
@@ -130,10 +130,10 @@ class Batch(Job):
         self.draft.end_batch()
 
     def _call(self, call: Call, context: ApplyContext, now: float) -> CallOutcome:
-        new, is_new, deadline, timeout = call
-        if now >= deadline:
-            return CallOutcome(new, DeadlineExceeded("propose", timeout))
-        if not is_new:  # it only gets what its session knows when it is applied
+        new = call.new
+        if now >= call.deadline:
+            return CallOutcome(new, DeadlineExceeded("propose", call.timeout))
+        if not call.is_new:  # it only gets what its session knows when it is applied
             return CallOutcome(new, b"")
         method = self.method = method_in(new.payload)
         if method in self.hanging:
@@ -182,39 +182,46 @@ class Batch(Job):
     def encode(self, done: Sequence[CallOutcome], may_share: bool) -> BatchEntries:
         """Return the entries for calls. Only the worker may let them share any, since that needs the draft."""
         entries, counts, checksum = list[NewEntry](), list[int](), self.checksum
-        for group in _groups(done, may_share):
-            first = group[0][0]
-            if len(group) > 1:
-                calls = encode_calls(
-                    [(each.new.session, each.new.sequence, each.new.payload, outcome) for each, outcome in group]
-                )
-                changes = self.draft.join([each.changes for each, _ in group if each.changes])
-                entry = NewEntry(Evaluated(EvaluatedKind.CALLS, checksum, calls, b"", changes).encode())
+        for calls, changes, first in _groups(done, may_share):
+            if len(calls) > 1:
+                shared = Evaluated(EvaluatedKind.CALLS, checksum, encode_calls(calls), b"", self.draft.join(changes))
+                entry = NewEntry(shared.encode())
             else:
-                outcome, (call, _, session, sequence, frees) = group[0][1], first.new
+                [(session, sequence, call, outcome)] = calls
                 kind = EvaluatedKind.CALL if self.calls else EvaluatedKind.TIMER
                 evaluated = Evaluated(kind, checksum, call, outcome, first.changes)
                 payload = (evaluated if outcome else Evaluated(EvaluatedKind.REPETITION, 0, call)).encode()
-                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, frees)
+                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, first.new.frees)
             if first.outcome:
                 checksum = next_checksum(entry.payload)
             entries.append(entry)
-            counts.append(len(group))
+            counts.append(len(calls))
         return BatchEntries(entries, counts, checksum)
 
 
-def _groups(done: Sequence[CallOutcome], may_share: bool) -> list[list[tuple[CallOutcome, bytes]]]:
-    """Return the calls of each entry, with their outcomes."""
-    groups: list[list[tuple[CallOutcome, bytes]]] = []
+class _Group(NamedTuple):
+    """The calls of one entry, those of their changes that are not empty, and what has come of the first."""
+
+    calls: list[SharedCall]
+    changes: list[bytes]
+    first: CallOutcome
+
+
+def _groups(done: Sequence[CallOutcome], may_share: bool) -> list[_Group]:
+    """Divide calls among entries."""
+    groups: list[_Group] = []
     room = 0
     for each in done:
         if not isinstance(outcome := each.outcome, bytes):
             continue
-        size = len(each.new.payload) + len(outcome) + len(each.changes)
+        new = each.new
+        size = len(new.payload) + len(outcome) + len(each.changes)
         shares = may_share and 0 < len(outcome) <= _SHARED_OUTCOME_BYTES
-        if not (shares and size <= room and len(groups[-1]) < _SHARED_CALLS):
-            groups.append([])
+        if not (shares and size <= room and len(groups[-1].calls) < _SHARED_CALLS):
+            groups.append(_Group([], [], each))
             room = _SHARED_BYTES if shares else 0
-        groups[-1].append((each, outcome))
+        groups[-1].calls.append((new.session, new.sequence, new.payload, outcome))
+        if each.changes:
+            groups[-1].changes.append(each.changes)
         room -= size
     return groups

@@ -249,15 +249,19 @@ class Evaluator(Part):
         is_whole = stack is None and given_up is None
         encoded = batch.encoded if is_whole and batch.encoded else batch.encode(done, may_share=False)
         self.draft.checksum = encoded.checksum
-        outcomes = list(zip(self._requeue(len(done)), done, strict=False))
+        accepted, refused = list[Proposal](), list[tuple[Proposal, ConsensusError]]()
+        for proposal, each in zip(self._requeue(len(done)), done, strict=False):
+            if isinstance(each.outcome, bytes):
+                accepted.append(proposal)
+            else:
+                refused.append((proposal, each.outcome))
         if batch.calls:
             self._measure(done, started)
         if not is_whole:  # the draft lacks that call, and its thread may still use it
             self.forget()
-        accepted = [proposal for proposal, each in outcomes if isinstance(each.outcome, bytes)]
         have_run = [each.new for each in done if each.method and isinstance(each.outcome, bytes)]
         self.draft.append(encoded.entries, accepted, encoded.counts, have_run)
-        _fail([(proposal, each.outcome) for proposal, each in outcomes if not isinstance(each.outcome, bytes)])
+        _fail(refused)
         self._backlog.check()
         if self._has_work():
             self._timer.start_by(self._clock.seconds())
@@ -265,7 +269,7 @@ class Evaluator(Part):
     def _measure(self, done: list[CallOutcome], started: float) -> None:
         """Note what the calls of a batch have cost, each with its share of the wait for the batch."""
         # A batch that had time left must not keep the next one small, since a busy loop starts only one in each turn.
-        most, busy = self._node.chunk_sizes.batch_entries, sum(each.seconds for each in done)
+        most, busy = self._node.chunk_sizes.batch_entries, sum([each.seconds for each in done])
         fitting = min(most, len(done) * max(1.0, SLICE_SECONDS / busy)) if busy else most
         self._batch_size = min(most, int(1.25 * fitting) + 1)
         wait = (started - self._free_at) / fitting if self._free_at else 0.0
