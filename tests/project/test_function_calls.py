@@ -34,18 +34,18 @@ from zlayer_consensus.testing import Cluster
 PYTHON = 3, 11
 BUDGETS = {
     # The kind of call, and how many are made at once: the function calls for each.
-    ("put", 1): 1556,
-    ("put", 256): 453,
+    ("put", 1): 1546,
+    ("put", 256): 438,
     ("get", 1): 869,
     ("get", 256): 224,
     ("command", 1): 1490,
-    ("command", 256): 309,
+    ("command", 256): 261,
     ("query", 1): 614,
     ("query", 256): 116,
-    ("payment on fields", 1): 2068,
-    ("payment on fields", 256): 579,
-    ("payment on SQLite", 1): 2227,
-    ("payment on SQLite", 256): 655,
+    ("payment on fields", 1): 1997,
+    ("payment on fields", 256): 511,
+    ("payment on SQLite", 1): 2163,
+    ("payment on SQLite", 256): 594,
     ("lookup on fields", 1): 1006,
     ("lookup on fields", 256): 319,
     ("lookup on SQLite", 1): 1005,
@@ -135,7 +135,10 @@ def count(kind: str, at_once: int) -> int:
 
 
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="each version of Python has other counts")
-@pytest.mark.parametrize(("kind", "at_once"), BUDGETS)
+@pytest.mark.parametrize(
+    ("kind", "at_once"),
+    [pytest.param(kind, n, marks=[pytest.mark.slow] if " on " in kind and n > 1 else []) for kind, n in BUDGETS],
+)
 def test_call_stays_within_its_budget_of_function_calls(kind: str, at_once: int) -> None:
     calls, budget = count(kind, at_once), BUDGETS[kind, at_once]
     assert calls <= budget, f"a {kind} costs {calls} function calls with {at_once} at once, and its budget is {budget}"
