@@ -49,8 +49,11 @@ def _parts_of(value: Any) -> Iterable[object]:
     return (getattr(value, name, None) for name in names or (["args"] if isinstance(value, BaseException) else []))
 
 
+def can_be_shown(value: object) -> bool:
+    """Return False if the text of a value could fill the memory, as for a list that repeats one large text."""
+    return isinstance(value, str) or size_of(value, _MAX_SHOWN_BYTES) <= _MAX_SHOWN_BYTES
+
+
 def bounded_str(value: object) -> str:
-    """Return ``str(value)``, unless that could fill the memory, as for a list that repeats one large text."""
-    if isinstance(value, str) or size_of(value, _MAX_SHOWN_BYTES) <= _MAX_SHOWN_BYTES:
-        return str(value)
-    return f"(a {type(value).__name__} that is too large to be shown)"
+    """Return ``str(value)``, unless that could fill the memory."""
+    return str(value) if can_be_shown(value) else f"(a {type(value).__name__} that is too large to be shown)"

@@ -155,6 +155,24 @@ def test_refusal_with_a_huge_message_fails_the_call_and_does_not_stop_the_leader
         assert cluster.propose(Methods.do("r = 1")) == 1
 
 
+@pytest.mark.parametrize("kind", [Fields, Tables])
+@pytest.mark.parametrize(
+    "script",
+    [
+        "raise ValueError([TEXT] * 30)",
+        "raise ValueError from KeyError([TEXT] * 30)",
+        "try: {}[(TEXT,) * 30]\nfinally: raise ValueError",
+        "raise ValueError from ExceptionGroup('all', [KeyError([TEXT] * 30)])",
+    ],
+)
+def test_exception_that_holds_a_large_list_does_not_make_a_text_of_it(kind: Any, script: str) -> None:
+    with Cluster(kind, 1) as cluster, little_memory(20):
+        with pytest.raises(zc.CallFailed, match="ValueError"):
+            cluster.client().propose(Methods.do(script))
+        with pytest.raises(zc.CallFailed, match="ValueError"):
+            cluster.client().query(Methods.ask(script))
+
+
 def test_set_with_large_tuples_can_be_assigned_with_a_small_change() -> None:
     member = Member(Fields)
     for first in (0, 6):

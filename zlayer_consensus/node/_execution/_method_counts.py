@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from traceback import FrameSummary, StackSummary, TracebackException, extract_tb, format_list
 from typing import Final
 
@@ -12,6 +13,7 @@ from twisted.logger import Logger
 
 from ..._access.admission import RefusalLog
 from ..._encoding.method_calls import call_text
+from ..._sizes import can_be_shown
 from ..._util.text import safe_text
 from ..._util.threads import application_frames
 from ...errors import CallFailed, DomainError
@@ -33,12 +35,22 @@ def traceback_of(error: BaseException, stack: list[FrameSummary] | None = None) 
 
     :param stack: takes the place of the frames, for an exception that was never raised.
     """
-    try:
-        text = _formatted(error, stack)
-    except BaseException:  # Python uses the exception's attributes, and those of ``self`` to suggest a name
-        frames = stack or application_frames(extract_tb(error.__traceback__))
-        text = "".join(["Traceback (most recent call last):\n", *format_list(frames), describe(error)])
-    return safe_text(text.rstrip("\n"))
+    with suppress(BaseException):  # Python uses the exception's attributes, and those of ``self`` to suggest a name
+        if can_be_shown(_with_causes(error)):
+            return safe_text(_formatted(error, stack).rstrip("\n"))
+    frames = stack or application_frames(extract_tb(error.__traceback__))
+    return safe_text("".join(["Traceback (most recent call last):\n", *format_list(frames), describe(error)]))
+
+
+def _with_causes(error: BaseException) -> list[BaseException]:
+    found: dict[int, BaseException] = {}
+    pending: list[BaseException | None] = [error]
+    while pending:
+        if (each := pending.pop()) is not None and id(each) not in found:
+            found[id(each)] = each
+            pending += [each.__cause__, each.__context__]
+            pending += each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+    return list(found.values())
 
 
 def log_dropped_call(node_id: int, kind: str, call: bytes, error: DomainError) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 from ..._encoding.refusals import REFUSAL, parts_of
 from ..._encoding.typed import Codec
+from ..._sizes import bounded_str
 from ...errors import (
     CallFailed,
     ConsensusError,
@@ -128,7 +129,7 @@ def describe(error: BaseException, limit: int = _MAX_ERROR_TEXT) -> str:
 
 def _text(error: BaseException) -> str:
     try:
-        return str(error)
+        return bounded_str(error)
     except BaseException:  # the application's exception may have a faulty __str__
         return "an error that cannot be shown"
 

@@ -23,6 +23,7 @@ from ..._encoding.plain import (
 )
 from ..._encoding.shapes import Shape
 from ..._encoding.typed import Container, Form
+from ..._sizes import bounded_str
 from ..._util.threads import Interrupted, application_frames
 from ...errors import ConversionError
 from ._changes import replacement
@@ -99,7 +100,8 @@ def migrate(cls: type, store: Store, migrations: Mapping[str, Any]) -> Iterator[
         except BaseException as error:
             frames = application_frames(extract_tb(error.__traceback__))
             place = "".join(f" ({os.path.basename(each.filename)}, line {each.lineno})" for each in frames[-1:])
-            raise MigrationFailed(f"the migration {name} raised {type(error).__name__}: {error}{place}") from error
+            text = f"{type(error).__name__}: {bounded_str(error)}"
+            raise MigrationFailed(f"the migration {name} raised {text}{place}") from error
         if result is not None and result is not data:
             raise MigrationFailed(f"the migration {name} returned a value; it has to change its argument instead")
     after = f"after the migration{'s' * (len(migrations) > 1)} {', '.join(migrations)}"
