@@ -63,6 +63,13 @@ class FieldsTests(ClassTestCase):
         seconds = self.node.metrics().methods["take"].seconds
         self.assertApproximates(seconds, sum(RUNS), 0.2 * sum(RUNS))  # without the time in the queue
 
+    def test_warning_does_not_depend_on_the_wait_so_that_those_of_several_members_can_be_merged(self) -> None:
+        texts = set()
+        for timeout in (2, 4):
+            self.outcomes(self.ask(50 * self.threads, 0.1, timeout=timeout))
+            texts |= {each.text for each in self.node.metrics().problems}
+        self.assertEqual(len(texts), 1)
+
     def test_burst_of_quick_queries_after_slow_ones_is_answered(self) -> None:
         self.outcomes(self.ask(5, 1))
         self.assertEqual(self.outcomes(self.ask(1100, 0)), {"ok": 1100})

@@ -126,7 +126,7 @@ class Backlog(Part, ABC, Generic[_Call]):
                 kept.append(places[key])
         self.queue = deque(chain.from_iterable(kept))
         if late:
-            self._problems.refused(self._problem, f"refuses {self._name}, because they have to wait {waited:.1f} s")
+            self._problems.refused(self._problem, f"refuses {self._name}, because they would have to wait too long")
         for call in late:
             call.fail(Overloaded(f"{self._name} that can run in time", len(self.queue)))
 
