@@ -20,7 +20,7 @@ from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.web.fake_cluster import ClientTestCase
-from zlayer_consensus import Application
+from zlayer_consensus import Application, errors
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
 
@@ -80,6 +80,28 @@ class ExamplesOfTestsTests(SynchronousTestCase):
         self.assertTrue(tests)
         for test in tests:
             test()
+
+
+class ErrorHandlersOfExamplesTests(SynchronousTestCase):
+    def status_for(self, app: Any, error: Exception) -> int | None:
+        """Return the status that a site's handler gives an error, or None if the error reaches the error tracker."""
+        if hasattr(app, "exception_handlers"):
+            handler = next(filter(None, map(app.exception_handlers.get, type(error).__mro__)), None)
+            return None if handler is None else int(self.successResultOf(handler(None, error)).status_code)
+        handler = next(filter(None, map(app.error_handler_spec[None][None].get, type(error).__mro__)), None)
+        return None if handler is None else int(handler(error)[1])
+
+    def test_only_refusals_of_the_application_get_409_and_bugs_reach_the_error_tracker(self) -> None:
+        statuses = [
+            (example("board").Refused("no"), 409),
+            (errors.Overloaded("commands", 1), 503),
+            (errors.UnknownCall("add", "there is no such method"), None),
+            (errors.ConversionError("command", "add", "expected int"), None),
+            (errors.CallFailed("KeyError", "1"), None),
+        ]
+        for name in ("flask_seats", "fastapi_counter", "shop", "board_site"):
+            for error, status in statuses:
+                self.assertEqual(self.status_for(example(name).app, error), status, (name, error))
 
 
 class LeasesExampleTests(SynchronousTestCase):
