@@ -5,9 +5,10 @@ import json
 import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
-from typing import Annotated, Any, Generic, Literal, NewType, Self, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Self, TypeVar
 
 import msgspec
+import pydantic
 import pytest
 from annotated_types import Interval, Timezone
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
@@ -52,6 +53,8 @@ def from_json(app: Any, value: object) -> Any:
         (Annotated[int, msgspec.Meta(gt=0)], 1, 0),
         (dict[Literal["a"], tuple[PositiveInt, ...]], {"a": (1,)}, {"a": (1, 0)}),
         (AwareDatetime, datetime(2027, 1, 1, tzinfo=UTC), datetime(2027, 1, 1)),
+        (Annotated[list[AwareDatetime], msgspec.Meta(min_length=1)], [datetime(2027, 1, 1, tzinfo=UTC)], []),
+        (Annotated[list[AwareDatetime], msgspec.Meta(max_length=1)], [], [datetime(2027, 1, 1)]),
     ],
 )
 def test_constraint_is_enforced_where_a_call_is_made_or_arrives_in_json(kind: Any, good: object, bad: object) -> None:
@@ -132,6 +135,38 @@ def test_note_that_is_no_constraint_converts_nothing() -> None:
 def test_constraint_that_cannot_be_enforced_is_refused(kind: Any) -> None:
     with pytest.raises(TypeError, match="put has a constraint on value that cannot be enforced"):
         zc.Application(taking(kind))
+
+
+class Payment(NamedTuple):
+    cents: PositiveInt
+
+
+@dataclass
+class Tree(Generic[T]):
+    children: "list[Tree[T]]"
+    leaf: T
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"),
+    [
+        (Payment, "Payment.cents"),
+        (list[Tree[Payment]] | None, "Payment.cents"),
+        (Tree[Annotated[int, msgspec.Meta(gt=0)]], "Tree.leaf"),
+    ],
+)
+def test_constraint_in_a_class_that_validates_nothing_is_refused(kind: Any, name: str) -> None:
+    with pytest.raises(TypeError, match=f"nothing validates {name}; make .* a BaseModel"):
+        zc.Application(taking(kind))
+
+
+def test_constraint_in_a_class_of_pydantic_is_left_to_that_also_inside_a_plain_class() -> None:
+    @pydantic.dataclasses.dataclass
+    class Fee:
+        cents: PositiveInt
+
+    with pytest.raises(ConversionError, match="greater than 0"):
+        from_json(taking(Tree[Fee]), {"children": [], "leaf": {"cents": 0}})
 
 
 def test_constraint_is_refused_if_it_needs_pydantic_and_that_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:

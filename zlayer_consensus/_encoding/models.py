@@ -6,7 +6,7 @@ import datetime as dt
 import sys
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast, get_origin
 
 from .plain import CONTAINERS, Problem, shown
 
@@ -150,8 +150,10 @@ def validator_of(annotation: Callable[[Callable[[type], Any]], Any]) -> Callable
     try:
         from pydantic import InstanceOf, TypeAdapter
 
-        instance_of: Any = InstanceOf
-        adapter = TypeAdapter(annotation(lambda kind: instance_of[kind]))
+        def instance_of(kind: Any) -> Any:  # the constructor of a model has validated it already
+            return cast("Any", InstanceOf)[get_origin(kind) or kind] if type_of_values(kind) is kind else kind
+
+        adapter = TypeAdapter(annotation(instance_of))
     except Exception as error:  # pydantic has several classes of errors for a type
         raise TypeError(str(error)) from error
     return partial(validated, adapter.validate_python, path_of=lambda at: "".join(f"[{shown(each)}]" for each in at))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from types import UnionType
 from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
 
@@ -10,7 +12,7 @@ import msgspec
 
 from ..models import is_field_info, type_of_values, validator_of
 from ..plain import Problem, real
-from ._declared import is_class_type, unalias
+from ._declared import is_class_type, types_of_arguments, unalias
 
 _NOT_CONSTRAINTS: Final = ("Doc", "DocInfo", "Unit", "Discriminator", "Tag", "PlainSerializer", "WrapSerializer")
 _LIMITS_OF_MSGSPEC: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
@@ -22,21 +24,21 @@ def constraint_of(kind: Any) -> Callable[[Any], Any] | None:
     :raises TypeError: if the annotation has a constraint that cannot be enforced.
     """
     found: list[object] = []
-    _reduced(kind, found, lambda each: each)
+    for_msgspec = _reduced(kind, found, partial(_checked_type, seen=[]))
     if not found:
         return None
     is_for_msgspec = [isinstance(each, msgspec.Meta) for each in found]
     if any(is_for_msgspec):
-        msgspec.inspect.type_info(kind)  # refuses a constraint that does not suit its type
+        msgspec.inspect.type_info(for_msgspec)  # refuses a constraint that does not suit its type
     if any(type(each).__name__ == "Timezone" for each in found):
         raise TypeError("pydantic ignores Timezone; use AwareDatetime or NaiveDatetime")
-    validate = None if all(is_for_msgspec) else validator_of(lambda instance_of: _reduced(kind, [], instance_of))
+    validate = None if all(is_for_msgspec) else validator_of(partial(_reduced, kind, []))
 
     def enforce(value: Any) -> Any:
         value = real(value) if validate is None else validate(real(value))
         if any(is_for_msgspec):
             try:
-                msgspec.convert(value, kind)
+                msgspec.convert(value, for_msgspec)
             except msgspec.ValidationError as error:
                 raise Problem(str(error)) from None
         return value
@@ -44,10 +46,25 @@ def constraint_of(kind: Any) -> Callable[[Any], Any] | None:
     return enforce
 
 
-def _reduced(kind: Any, found: list[object], instance_of: Callable[[type], Any]) -> Any:
+def _checked_type(kind: Any, seen: list[object]) -> Any:
+    """Return the type of a class's values. Refuse constraints on its fields, unless pydantic enforces them."""
+    origin = get_origin(kind) or kind
+    if is_class_type(origin) and not hasattr(origin, "__pydantic_fields__") and kind not in seen:
+        seen.append(kind)
+        with suppress(NameError):  # the codec reports that
+            for name, hint in types_of_arguments(kind).items():
+                found: list[object] = []
+                _reduced(hint, found, partial(_checked_type, seen=seen))
+                if found:
+                    cure = "make that class a BaseModel of pydantic, or remove the constraint"
+                    raise TypeError(f"nothing validates {origin.__name__}.{name}; {cure}")
+    return type_of_values(origin)
+
+
+def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) -> Any:
     """Return an annotation without aliases and other notes than constraints, and add those to ``found``.
 
-    :param instance_of: returns what stands for a class. An instance has been validated already, by its constructor.
+    :param instance_of: returns what stands for a class with fields, or for one like ``AwareDatetime``.
     """
     origin, arguments = get_origin(kind), get_args(kind)
     if origin is Annotated:
@@ -57,11 +74,11 @@ def _reduced(kind: Any, found: list[object], instance_of: Callable[[type], Any])
         return Annotated[inner, *constraints] if constraints else inner
     if type_of_values(kind) is not kind:
         found.append(kind)
-        return kind
+        return instance_of(kind)
     if (unaliased := unalias(kind)) is not kind:
         return _reduced(unaliased, found, instance_of)
     if is_class_type(origin or kind):
-        return instance_of(origin or kind)
+        return instance_of(kind)
     if origin is Literal or not arguments:
         return kind
     generic: Any = Union if origin is UnionType else origin
