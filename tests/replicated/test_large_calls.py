@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections.abc import Iterator
@@ -19,10 +20,12 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, spend
 from tests.kits.simulated_nodes.node_cluster import parts
 from tests.kits.turns import turn
-from zlayer_consensus._access.rights import ANYBODY
+from zlayer_consensus._access.rights import ANYBODY, Principal
 from zlayer_consensus._encoding.plain import make_container
+from zlayer_consensus._encoding.raft_types import EncodedCommand
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
+from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.node._execution import _large_calls
 from zlayer_consensus.node._execution._runner import Runner
 
@@ -71,6 +74,14 @@ class Basket(zc.Replicated):
     @zc.command
     def add_amounts(self, items: list[Annotated[int, AfterValidator(recorded)]]) -> None:
         self.count += len(items)
+
+    @zc.command
+    def make(self) -> Item:
+        return Item()
+
+    @zc.query
+    def hang(self) -> None:
+        spend(inf)
 
     @zc.query
     def echo(self, items: list[Item]) -> list[Item]:
@@ -155,6 +166,30 @@ class ConversionTests(LargeCallCase):
         self.cluster.result(query)
         self.assertEqual(constructed, [])
 
+    def assert_no_item_is_in_memory(self) -> None:
+        self.cluster.run(0.2)
+        gc.collect()
+        self.assertEqual(sum(type(each) is Item and each.note == "waits" for each in gc.get_objects()), 0)
+
+    def test_queries_wait_without_their_decoded_arguments(self) -> None:
+        hanging = self.node.query(Basket.hang(), timeout=60)
+        self.cluster.run(0.1)
+        queries = [self.send("echo", [{"note": "waits"}] * count) for count in (10, MANY)]
+        self.assert_no_item_is_in_memory()
+        self.assertNoResult(queries[0])
+        self.assertRaises(zc.CallFailed, self.cluster.result, hanging)
+        self.assertEqual([len(cbor2.loads(self.cluster.result(each))) for each in queries], [10, MANY])
+
+    def test_command_waits_for_the_check_of_its_session_without_its_decoded_arguments(self) -> None:
+        session, data = self.cluster.result(self.node.register_session()), encoded("add", [{"note": "waits"}] * 10)
+        checked: Deferred[float] = Deferred()
+        self.patch(self.node.serving, "check_session", lambda *_args, **_options: checked)
+        with patch.object(Principal, "may", return_value=True):
+            proposing = self.calls.propose(Principal("web", {}), data, session=session, sequence=1, timeout=5)
+        self.assert_no_item_is_in_memory()
+        checked.callback(5)
+        self.assertEqual((len(cbor2.loads(self.cluster.result(proposing).result)), constructed), (10, []))
+
     def test_other_threads_can_run_while_a_large_set_is_built(self) -> None:
         """They can whenever Python code runs. One call of C code takes seconds if all items have the same hash."""
         events: list[str] = []
@@ -219,7 +254,45 @@ class DecodingTests(LargeCallCase):
         self.assertEqual(self.most_in_one_turn(1.5), 0)
         self.assertEqual(self.cluster.result(self.node.read_state(lambda basket: basket.count)), 300)
 
+    def test_constructors_of_arguments_and_results_for_a_subscriber_run_in_a_worker(self) -> None:
+        self.serve()
+        changes: list[Any] = []
+        self.node.on_state_change(changes.append)
+        for each in [self.send("add", [{"amount": amount}]) for amount in range(5)]:
+            self.cluster.result(each)
+        self.cluster.result(self.node.serving.propose_encoded(Basket.make()))
+        self.assertEqual(constructed, [])
+        expected = [(Basket.add([Item(amount)]), [Item(amount)]) for amount in range(5)]
+        self.assertEqual([(each.command, each.result) for each in changes], [*expected, (Basket.make(), Item())])
+
+    def test_constructors_for_a_check_run_in_a_worker_and_commands_keep_their_order(self) -> None:
+        seen: list[int] = []
+        self.serve(check_command=lambda _state, call, _quota: seen.append(call.arguments["items"][0].amount))
+        calls = [self.submit("add" if amount % 3 else "add_lines", {"amount": amount}) for amount in range(9)]
+        for each in calls:
+            self.cluster.result(each)
+        self.assertEqual((seen, constructed), (list(range(9)), []))
+
+    def test_call_that_cannot_be_decoded_for_a_check_fails_alone(self) -> None:
+        self.serve(check_command=lambda _state, _call, _quota: None)
+        items: list[dict[str, Any]] = [{}, {"note": "slow"}, {"price": 1}, {}]
+        first, hanging, unknown, last = (self.submit("add", each) for each in items)
+        self.assertIn("method_timeout", str(self.assertRaises(InvalidMessage, self.cluster.result, hanging)))
+        self.assertRaises(zc.UnknownCall, self.cluster.result, unknown)
+        self.assertLess(self.cluster.result(first).index, self.cluster.result(last).index)
+
+    def submit(self, method: str, item: dict[str, Any]) -> Deferred[Any]:
+        """Propose a call that this node has not decoded, like one from a follower."""
+        call = EncodedCommand(getattr(Basket, method)([]), encoded(method, [item]))
+        return self.node.serving.propose_encoded(call, timeout=60)
+
+    def hide_constructors(self) -> None:
+        """Have items decoded in the event loop, like those of a class without a constructor."""
+        for name in ("slow_calls", "slow_results"):
+            self.patch(zc.Application(Basket).types, name, frozenset())
+
     def test_subscriber_gets_one_large_call_in_a_turn(self) -> None:
+        self.hide_constructors()
         self.serve()
         self.propose(Basket.add_later())
         changes: list[Any] = []
@@ -231,6 +304,7 @@ class DecodingTests(LargeCallCase):
             if command.arguments["items"][0].amount:
                 raise zc.DomainError("refused", "it is refused")
 
+        self.hide_constructors()
         self.serve(check_command=check)
         calls = [Basket.add([Item(amount, "a" * 1500)] * 50) for amount in (1, 1, 1, 0, 0, 0)]
         proposals = [self.node.propose(each, retry=False) for each in calls]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ from werkzeug.exceptions import NotFound
 
 import zlayer_consensus as zc
 from tests.kits.system import free_ports
-from zlayer_consensus import blocking
+from zlayer_consensus import aio, blocking
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.tables import application_rule
 from zlayer_consensus.testing import Cluster
@@ -88,8 +89,23 @@ def test_table_of_sqlmodel_is_refused_as_such() -> None:
 def test_method_that_proposes_to_its_own_node_fails_and_the_inner_command_does_not_run(tmp_path: Path) -> None:
     with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path, Board) as node:
         NODES[:] = [node]
-        with pytest.raises(zc.CallFailed, match="cannot propose to its own node"):
+        with pytest.raises(zc.CallFailed, match="cannot propose"):
             node.propose(Board.propose_another())
         node.propose(Board.add("later"))
         assert node.read_state(lambda board: list(board.texts)) == ["later"]
+    NODES.clear()
+
+
+@pytest.mark.parametrize("with_asyncio", [False, True])
+def test_method_that_proposes_through_a_client_fails_before_that_connects(with_asyncio: bool) -> None:
+    addresses = [f"127.0.0.1:{free_ports(1)[0]}"]
+
+    async def propose(call: Any) -> None:
+        async with aio.ApplicationClient(Board, addresses, timeout=0.1) as client:
+            await client.propose(call)
+
+    with Cluster(Board, 1) as cluster, blocking.ApplicationClient(Board, addresses, timeout=0.1) as client:
+        NODES[:] = [SimpleNamespace(propose=lambda call: asyncio.run(propose(call))) if with_asyncio else client]
+        with pytest.raises(zc.CallFailed, match=r"cannot propose.*self\.NAME"):
+            cluster.propose(Board.propose_another())
     NODES.clear()

@@ -167,7 +167,7 @@ class BaseNode(Generic[Request, Response, State]):
         """Return the call of one of the node's methods, for the reactor's thread."""
         node = self._target
         if name == "propose" and isinstance(node.machine, ClassMachine):
-            node.machine.refuse_nested_proposal()
+            node.machine.definition.types.refuse_nested_proposal()
         return bind(getattr(node, name), *args, **kwargs)
 
     def _read_state(self, read: Callable[[State], _T], **options: Any) -> Deferred[_T]:

@@ -28,6 +28,7 @@ class ApplicationCalls:
 
     async def propose(self, command: Any, timeout: float | None) -> Any:
         """Have a command applied, at most once."""
+        self._types.refuse_nested_proposal()
         seconds, data = self._cluster.limit(timeout), self._types.client_command_codec.encode(command)
         response = await self._with_own_refusals(self._calls.propose(data, seconds, unparsed))
         try:

@@ -32,7 +32,7 @@ from ._records import (
     task_id,
 )
 from ._releases import Release, judge, verdicts_in
-from ._running import RUNNING, Running
+from ._running import Running
 from ._schedules import NEVER_MS
 from ._tasks import DueTask
 
@@ -84,14 +84,6 @@ class ClassMachine(ABC):
     def report_writes(self, written: set[int] | None) -> None:
         """See :meth:`IEvaluatingMachine.report_writes`."""
         self._written = written
-
-    def refuse_nested_proposal(self) -> None:
-        """Raise ``RuntimeError`` if the caller is in a method of the class. A command would wait for that method."""
-        if (call := RUNNING.get()) is not None and isinstance(call.instance, self.definition.cls):
-            raise RuntimeError(
-                f"a method of {self.definition.cls.__name__} cannot propose to its own node: in a command, call "
-                "self.NAME(...) to run another one at once, or set a timer for it"
-            )
 
     # For the subclass
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from typing import Final, NamedTuple
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
@@ -28,6 +29,7 @@ from .._base._context import NodeContext, Part
 from .._base._problems import Found
 from .._execution._processor import Outcome
 from .._execution._replies import KeptReply, SharedReplies, open_reply
+from .._execution._runner import Job, Runner
 from .._processor_parts import ProcessorParts
 from .._state._applied import SLICE_SECONDS
 from ._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
@@ -86,6 +88,10 @@ class ChangeApplier(Part):
         """The changes in the parts of a migration whose last part has not been applied."""
         self._singly_to = 0
         """The end of a batch that has failed. Its entries are applied one by one, to find the one that is at fault."""
+        self._slow = self._types.slow_calls | self._types.slow_results
+        self.decoder = Runner(node, "subscribers")
+        self._decoded: dict[int, list[tuple[Any, Any]]] = {}
+        """By index, the calls and results that the worker has decoded for the next batch."""
         self._problems.add_check(self._find_problems)
 
     def apply(self, entries: Sequence[Entry], first: int) -> Iterable[Outcome] | Deferred[Iterable[Outcome]]:
@@ -95,7 +101,10 @@ class ChangeApplier(Part):
             if entries[first].term != state.term:
                 self.parts.clear()  # their leader cannot complete them
             return [Outcome(entries[first])]
-        steps, changes = self._batch(entries[first : first + (_MAX_BATCH if state.index >= self._singly_to else 1)])
+        most = len(self._decoded) if entries[first].index in self._decoded else _MAX_BATCH
+        steps, changes = self._batch(entries[first : first + (most if state.index >= self._singly_to else 1)])
+        if self._subscribers and entries[first].index not in self._decoded and any(map(self._is_slow, steps)):
+            return self._decode(steps)
         context = ApplyContext(steps[-1].entry.index, state.time_ms, state.elapsed_ms)
         try:
             applying: Deferred[None] | None = self._machine.apply(changes, context) if changes else None
@@ -118,6 +127,26 @@ class ChangeApplier(Part):
             return ()
 
         return applying.addCallbacks(lambda _: self._outcomes(steps, started), failed)
+
+    def _is_slow(self, step: _Step) -> bool:
+        """Return whether subscribers get values of an entry whose constructors could block the event loop."""
+        is_published = step.checksum is not None and step.evaluated.kind not in MIGRATION_KINDS
+        return is_published and any(method_in(call) in self._slow for _, _, call, _ in step.calls)
+
+    def _decode(self, steps: list[_Step]) -> Deferred[Iterable[Outcome]]:
+        """Have the worker decode a batch. This applies nothing, so the same entries are offered again afterwards."""
+
+        def work() -> Iterator[None]:
+            self._decoded = {each.entry.index: self._decode_calls(each) for each in steps}
+            yield
+
+        done: Deferred[Iterable[Outcome]] = Deferred()
+        self.decoder.start(Job(), work(), partial(done.callback, ()), None)
+        return done
+
+    def _decode_calls(self, step: _Step) -> list[tuple[Any, Any]]:
+        calls = [] if step.checksum is None else step.calls
+        return [self._machine.decode_logged(call, open_reply(outcome)[0]) for _, _, call, outcome in calls]
 
     def _batch(self, entries: Sequence[Entry]) -> tuple[list[_Step], list[bytes]]:
         """Return the commands with which the entries begin, or as many as fit into a batch; and their changes."""
@@ -182,6 +211,7 @@ class ChangeApplier(Part):
         """Record an entry whose changes are visible; return the outcome for its callers, and what subscribers get."""
         entry, elapsed_ms, calls, evaluated, checksum = step
         kind, sessions, elapsed_ms = evaluated.kind, self._state.sessions, max(elapsed_ms, self._state.elapsed_ms)
+        decoded = self._decoded.pop(entry.index, None) if self._decoded else None
         if kind == EvaluatedKind.REPETITION:
             [(session, sequence, call, _)] = calls
             known = sessions.look_up(session, sequence, elapsed_ms, call)
@@ -207,7 +237,8 @@ class ChangeApplier(Part):
             self._counts.applied(method_in(call), error, entry.index)
             if self._subscribers:
                 error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
-                applied = CommandApplied(entry.index, *self._machine.decode_logged(call, result), error)
+                known = decoded.pop(0) if decoded else self._machine.decode_logged(call, result)
+                applied = CommandApplied(entry.index, *known, error)
                 published.append(TimerFired(entry.index, [applied]) if kind == EvaluatedKind.TIMER else applied)
         return SharedReplies([each[3] for each in calls]) if len(calls) > 1 else KeptReply(evaluated.outcome), published
 

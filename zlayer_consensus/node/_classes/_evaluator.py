@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
+from itertools import islice
 from traceback import FrameSummary
 from typing import Final
 
@@ -17,7 +18,7 @@ from .._base._context import NodeContext, Part
 from .._execution._method_counts import SLOW_SECONDS
 from .._execution._proposal import Proposal
 from .._execution._replies import describe
-from .._execution._runner import Runner, still_running_error, time_limit_error
+from .._execution._runner import Job, Runner, still_running_error, time_limit_error
 from .._processor_parts import ProcessorParts
 from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
@@ -51,6 +52,9 @@ class Evaluator(Part):
         self._backlog = CommandBacklog(node, self._unfinished, self.draft.is_new)
         self._running: list[Proposal] = []
         """The proposals of the worker's batch."""
+        self._slow = self._types.slow_calls if parts.command_check.exists else frozenset[str]()
+        self._decoded: dict[Proposal, object] = {}
+        """The next calls of those methods, or their exceptions, as the worker has decoded them for the check."""
         self._batch: Batch | None = None
         self._batch_size = node.chunk_sizes.batch_entries
         """How many calls the next batch gets: a quarter more than would have fitted into the last slice."""
@@ -151,7 +155,43 @@ class Evaluator(Part):
         elif self._takeover.has_parts or self._releases.has_work:
             self._takeover.step()
         elif self._releases.may_run_commands:
-            self._start_batch()
+            if self._slow and self._backlog.queue and self._must_decode(self._backlog.queue[0]):
+                self._start_decoding()
+            else:
+                self._start_batch()
+
+    def _must_decode(self, proposal: Proposal) -> bool:
+        return not proposal.called and proposal not in self._decoded and method_in(proposal.entry.payload) in self._slow
+
+    def _start_decoding(self) -> None:
+        """Have the worker decode the next calls for ``check_command``. Their constructors could block the loop."""
+        job, hanging, decoded = Job(), self._runner.hanging_methods(), dict[Proposal, object]()
+        self._decoded = {}
+        waiting = filter(self._must_decode, islice(self._backlog.queue, self._batch_size))
+        payloads = {each: each.entry.payload for each in waiting}
+
+        def steps() -> Iterator[None]:
+            end, room = self._clock.seconds() + SLICE_SECONDS, DECODED_PER_TURN
+            for proposal, payload in payloads.items():
+                job.method, room = method_in(payload), room - len(payload)
+                decoded[proposal] = time_limit_error(self._config.method_timeout, "")  # it stays if decoding hangs
+                call = still_running_error() if job.method in hanging else self._decode(payload)
+                yield
+                decoded[proposal] = call
+                if job.is_revoked or room <= 0 or self._clock.seconds() >= end:
+                    return
+
+        def ended(_stack: object = None) -> None:
+            self._decoded = decoded.copy()
+            self._timer.start_by(self._clock.seconds())
+
+        self._runner.start(job, steps(), ended, ended)
+
+    def _decode(self, payload: bytes) -> object:
+        try:
+            return self._types.decode_request(payload)
+        except BaseException as error:  # the constructor of an argument may raise anything
+            return error
 
     def _start_batch(self) -> None:
         full, context, limits = self._space.refusal(), self.draft.context(), self._node.chunk_sizes
@@ -190,6 +230,8 @@ class Evaluator(Part):
         limit = min(most, self._batch_size + self._backlog.admit_tasks(self._clock.seconds(), most))
         decoded, has_check = 0, self._command_check.exists
         while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
+            if self._slow and self._must_decode(self._backlog.queue[0]):
+                break
             proposal = self._backlog.queue.popleft()
             new = proposal.entry
             decoded += has_check * len(new.payload)
@@ -197,7 +239,7 @@ class Evaluator(Part):
                 proposal.release()
             elif full and not new.frees:
                 refused.append((proposal, full))
-            elif error := self._refusal(new):
+            elif error := self._refusal(proposal):
                 refused.append((proposal, error))
             else:
                 key = new.session, new.sequence
@@ -211,18 +253,23 @@ class Evaluator(Part):
                 self._running.append(proposal)
         return calls
 
-    def _refusal(self, new: NewEntry) -> ConsensusError | None:
+    def _refusal(self, proposal: Proposal) -> ConsensusError | None:
         """Return why ``check_command`` refuses a call. It sees no repetition, nor a command of the toolkit's own."""
+        new = proposal.entry
         if not self._command_check.exists or self._state.sessions.has_applied(new.session, new.sequence):
             return None
+        if (method := method_in(new.payload)).startswith(OWN_PREFIX):
+            return None
+        call = self._decoded[proposal] if method in self._slow else self._decode(new.payload)
+        if isinstance(call, ConversionError):
+            self._releases.probation.unknown(method, new.payload, is_query=False)
+            return UnknownCall(method, call.problem)
+        if isinstance(call, BaseException):
+            return call if isinstance(call, ConsensusError) else InvalidMessage(describe(call))
         try:
-            if not method_in(new.payload).startswith(OWN_PREFIX):
-                self._command_check.check(self._types.decode_request(new.payload), new.session, new.sequence)
-        except ConversionError as error:
-            self._releases.probation.unknown(method_in(new.payload), new.payload, is_query=False)
-            return UnknownCall(method_in(new.payload), error.problem)
-        except Exception as error:  # the constructor of an argument may raise anything
-            return error if isinstance(error, ConsensusError) else InvalidMessage(describe(error))
+            self._command_check.check(call, new.session, new.sequence)
+        except ConsensusError as error:
+            return error
         return None
 
     # Ending a batch

@@ -211,5 +211,6 @@ class EvaluatingProcessor(CommandProcessor):
     def stop(self) -> None:
         """Interrupt the methods that run."""
         self.evaluator.stop()
+        self.applier.decoder.stop()
         self._pausing.stop()
         self._threaded.stop()

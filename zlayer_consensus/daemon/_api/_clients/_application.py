@@ -26,6 +26,8 @@ from ....node import Application, Applied, ConsensusNode, describe
 
 FEW_VALUES: Final = 1024
 """Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
+_SHORT_BYTES: Final = 64
+"""A query of this size has too few values to take much memory while it waits."""
 _MAX_MEASURED_BYTES: Final = 128 << 20
 """This is more than all live queries together may take."""
 
@@ -85,6 +87,7 @@ class ApplicationCalls:
             )
 
         if session and client is not ANYBODY and not serving.is_known_owner(session, client.name):
+            encoded = encoded._replace(command=self._types.kept_encoded(*encoded))
             return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
         return propose(self.left(end))
 
@@ -112,6 +115,8 @@ class ApplicationCalls:
             return fail(error)
         converting = self._node.serving.convert(decode, len(data), timeout) if self._is_slow(data) else execute(decode)
         converting.addErrback(self._redirect, data, is_query=True)
+        if len(data) > _SHORT_BYTES:
+            converting.addCallback(self._types.kept_encoded, data)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
     def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> Deferred[LiveResult]:
