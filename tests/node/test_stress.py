@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from twisted.internet import reactor as global_reactor
-from twisted.internet.defer import Deferred, DeferredList, gatherResults
+from twisted.internet.defer import CancelledError, Deferred, DeferredList, gatherResults
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial.unittest import TestCase
@@ -38,6 +38,8 @@ reactor: Any = global_reactor
 CELLS = 20
 ROUNDS = 2
 """How often each fault happens."""
+BURSTS = 100
+"""So often, queries are interrupted among others."""
 SUCCESSES = 30
 """So many commands, and as many queries, have to succeed after each fault."""
 MEMBERS = [zc.InitialMember(node_id, f"node{node_id}:1") for node_id in (1, 2, 3)]
@@ -137,6 +139,12 @@ class InTables(Journal, ReplicatedDatabase):
             for (each,) in self.db.execute("SELECT token FROM journal WHERE position > ? ORDER BY position", [first])
         ]
 
+    @zc.query
+    def count_to(self, end: int) -> int:
+        """Count in a single statement, which never ends for -1."""
+        sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT ?) SELECT count(*) FROM n"
+        return int(self.db.execute(sql, [end]).fetchone()[0])
+
     @staticmethod
     def migration(token: int) -> object:
         return f"UPDATE cells SET value = value + 1; INSERT INTO journal (token) VALUES ({token})"
@@ -188,6 +196,31 @@ class StressTests(TestCase):
 
     async def test_database_gives_no_lost_doubled_dirty_torn_or_stale_result(self) -> None:
         await self.stress(InTables)
+
+    async def test_interruption_of_a_query_hits_no_other_one_in_its_batch(self) -> None:
+        self.release = release(InTables, 0)
+        self.addCleanup(self.close)
+        node = await self.start(1)
+        await node.bootstrap(MEMBERS[:1])
+        await node.wait.ready(timeout=self.timeout)
+        for _ in range(BURSTS):
+            kept, given_up = [], []
+            for number in range(1, 21):
+                kept.append(node.query(InTables.count_to(number), stale=True, timeout=60))
+                if self.random.random() < 0.2:
+                    given_up.append(self.give_up_query(node))
+            outcomes = await gatherResults(kept + given_up, consumeErrors=True)
+            self.assertEqual(outcomes[:20], list(range(1, 21)))
+
+    def give_up_query(self, node: zc.ConsensusNode) -> Deferred[Any]:
+        """Let a query time out, or cancel it, at about the time at which a thread gets to it."""
+        calls: list[Any] = [Journal.look(), InTables.count_to(1), InTables.count_to(-1), Journal.look_for_ever()]
+        seconds, is_cancelled = self.random.uniform(0.0001, 0.006), self.random.random() < 0.5
+        query: Deferred[Any] = node.query(
+            self.random.choice(calls), stale=True, timeout=60 if is_cancelled else seconds
+        )
+        _ = query.addErrback(lambda failure: failure.trap(CancelledError, zc.DeadlineExceeded, zc.Overloaded))
+        return deferLater(reactor, seconds, query.cancel).addCallback(lambda _: query) if is_cancelled else query
 
     async def stress(self, kind: Any) -> None:
         self.kind, self.release = kind, release(kind, 0)

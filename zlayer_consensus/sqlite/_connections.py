@@ -314,6 +314,11 @@ class ThreadReader(Reader):
         db.check()
         return self.execute(sql, parameters)
 
+    def may_be_shared(self) -> bool:
+        """Return whether another query may use the transaction. An error that a query has caught can have ended it."""
+        with self._in_use:
+            return not self.is_interrupted and self._take is None and self.raw.in_transaction
+
     def end(self) -> bool:
         """End the transaction; return whether another job may follow. Unread rows that were kept prevent that."""
         with self._in_use, suppress(sqlite3.Error):

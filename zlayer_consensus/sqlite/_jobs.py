@@ -10,7 +10,7 @@ import os
 import shutil
 import sqlite3
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from threading import Lock, Thread, current_thread
 from typing import Any, Final, TypeVar
@@ -30,7 +30,7 @@ from ._writer import Writer
 T = TypeVar("T")
 
 _MAX_QUERIES: Final = 1024
-"""How many queries may run or wait. A node sends only a few at a time, but interrupted ones may never end."""
+"""How many batches may run or wait. A node sends only a few at a time, but interrupted ones may never end."""
 _WAIT_BYTES: Final = 1 << 30
 _WAIT_SHARE, _INTERRUPT_SHARE = 1 / 16, 1 / 3
 """New queries wait if the log has ``_WAIT_BYTES``, or the first share of the space that it could take. At the second,
@@ -63,9 +63,9 @@ class _Query(_Job):
     :param on_interrupt: called when an exception was raised in its thread.
     """
 
-    def __init__(self, read: Callable[[Database], object], on_interrupt: Callable[[_Query], object]) -> None:
+    def __init__(self, batch: Iterable[Callable[[Database], object]], on_interrupt: Callable[[_Query], object]) -> None:
         super().__init__(self._read_in_thread)
-        self._read, self._on_interrupt = read, on_interrupt
+        self._batch, self._on_interrupt = batch, on_interrupt
         self._thread: Thread | None = None
         self._leaving = Lock()
         """Ensures that the exception is raised during this job, and not in the executor."""
@@ -75,7 +75,12 @@ class _Query(_Job):
             self._thread, reader.may_be_abandoned = current_thread(), True
             if reader.is_interrupted:
                 raise sqlite3.OperationalError("interrupted")
-            return reader.lend(self._read)
+            result = None
+            for read in self._batch:
+                result = reader.lend(read)
+                if not reader.may_be_shared():
+                    break
+            return result
         finally:
             with self._leaving:
                 was_interrupted, self._thread = self._thread is None, None
@@ -128,8 +133,8 @@ class Jobs:
         self._run(job, executor, lambda: _begun(ThreadReader(path or self.path)))
         return job
 
-    def query(self, read: Callable[[Database], T]) -> Deferred[T]:
-        """Call ``read`` in the next thread that is free, with the state of that moment.
+    def query(self, batch: Iterable[Callable[[Database], object]]) -> Deferred[object]:
+        """Call functions in the next thread that is free, with the state of that moment; see :class:`ThreadedQuery`.
 
         :raises Overloaded: if too many queries run or wait.
         """
@@ -140,7 +145,7 @@ class Jobs:
             self._waiting = deque(job for job in self._waiting if not job.called)
         if len(self._waiting) >= room:
             raise Overloaded("queries", _MAX_QUERIES)
-        job = _Query(read, self._replace_thread)
+        job = _Query(batch, self._replace_thread)
         self._waiting.append(job)
         self._regulate_queries()
         return job

@@ -194,16 +194,14 @@ class DatabaseMachine(ClassMachine):
     # Reads
 
     def answer(self, query: Any, reads: ReadSet | None = None) -> ThreadedQuery:
-        """See :meth:`IEvaluatingMachine.answer`. Cancelling the query's Deferred interrupts it."""
+        """See :meth:`IEvaluatingMachine.answer`."""
 
-        def start(convert: Callable[[object], object], on_start: Callable[[], object] = bool) -> Deferred[object]:
-            def read(db: Database) -> object:
-                on_start()
-                return self._query(query, self.definition.cls(), db, convert)
+        def run(convert: Callable[[object], object], db: Database) -> object:
+            return self._query(query, self.definition.cls(), db, convert)
 
-            return self._jobs.query(read) if reads is None else self._tracker.query(self._jobs, read, reads)
-
-        return ThreadedQuery(start)
+        if reads is None:
+            return ThreadedQuery(run, self._jobs.query)
+        return ThreadedQuery(run, partial(self._tracker.query, self._jobs, reads))
 
     def read(self, function: Callable[[Any], T]) -> T:
         """See :meth:`IEvaluatingMachine.read`.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import apsw
 from twisted.internet.defer import Deferred
@@ -16,8 +16,6 @@ from ._database import Database, Parameters, Rows
 from ._jobs import Jobs
 from ._planner import Key, Planner
 from ._writer import Writer
-
-T = TypeVar("T")
 
 _MAX_KEYS: Final = 256
 """Each costs time for every row that is written to its table. Any write wakes the queries that need further ones."""
@@ -40,17 +38,17 @@ class Tracker:
         """Drop all keys. No query may rely on them any longer."""
         self._keys = {}
 
-    def query(self, jobs: Jobs, read: Callable[[Database], T], reads: ReadSet) -> Deferred[T]:
+    def query(self, jobs: Jobs, reads: ReadSet, batch: Iterable[Callable[[Database], object]]) -> Deferred[object]:
         """Like :meth:`Jobs.query`, and record what is read."""
         used: set[Key] = set()
         visible = self._ended
 
-        def run(db: Database) -> T:
+        def run(read: Callable[[Database], object], db: Database) -> object:
             assert isinstance(db, Handle) and isinstance(db.connection, Reader)
             recording = Handle(db.connection, partial(self._execute, db, self._planner_for(db.connection), reads, used))
             return reads.timed(partial(read, recording))
 
-        def ended(result: T) -> T:
+        def ended(result: object) -> object:
             for key in used:
                 if len(self._keys) < _MAX_KEYS:
                     self._keys.setdefault(key, self._started)
@@ -58,7 +56,7 @@ class Tracker:
                     reads.add(ANY_WRITE)
             return result
 
-        return jobs.query(run).addCallback(ended)
+        return jobs.query(partial(run, each) for each in batch).addCallback(ended)
 
     def _planner_for(self, reader: Reader) -> Planner:
         schema, known = (reader.path, reader.run("PRAGMA schema_version")), self._planner

@@ -8,6 +8,7 @@ from itertools import chain
 from math import inf
 from traceback import FrameSummary
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.interfaces import IReactorTime
@@ -17,6 +18,7 @@ from zope.interface import implementer
 
 import zlayer_consensus as zc
 from zlayer_consensus.node import ChunkSizes
+from zlayer_consensus.sqlite._connections import ThreadReader
 from zlayer_consensus.storage import IExecutor, InlineExecutor
 
 from .node_cluster import DiskCluster, log_lines
@@ -32,13 +34,21 @@ def spend(seconds: float, *, can_be_interrupted: bool = True) -> None:
 
 @implementer(IExecutor)
 class TimedExecutor(InlineExecutor):
-    """Gives the outcome of a call after the time that it has spent."""
+    """Gives the outcome of a call after the time that it has spent.
+
+    A batch of queries cannot pause here, so it goes no further than the first query that spends time.
+    """
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
-        outcome = super().run(call, *args)
+        def may_be_shared(reader: ThreadReader) -> bool:
+            return original(reader) and not any(seconds for seconds, _ in _SPENT)
+
+        original = ThreadReader.may_be_shared
+        with patch.object(ThreadReader, "may_be_shared", may_be_shared):
+            outcome = super().run(call, *args)
         seconds, _SPENT[:] = sum(seconds for seconds, _ in _SPENT), []
         done: Deferred[_T] = Deferred()
         _ = outcome.addBoth(lambda result: self._clock.callLater(seconds, done.callback, result))

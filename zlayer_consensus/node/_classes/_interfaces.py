@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+from twisted.internet.defer import Deferred
 from zope.interface import Attribute, Interface
 
 from ..._read_sets import ReadSet
@@ -77,11 +79,18 @@ class InvalidTaskResult(Exception):
 class ThreadedQuery(NamedTuple):
     """What a machine returns for a query that runs in a thread, where a large result can be converted as well.
 
-    :param start: gets the function that converts the result, and returns a Deferred for what that returns. If it gets
-        a second function, the thread calls that when the query has stopped waiting.
+    :param run: gets the function that converts the result, and the state; returns what that function returns.
+    :param start_batch: has one thread call functions with the present state or a later one; fires with the result of
+        the last. Cancelling interrupts the thread. That takes a function only when it is about to call it, and stops
+        at an exception, or earlier. The functions may run other queries, unless any of them records what it reads.
     """
 
-    start: Callable[..., Any]
+    run: Callable[[Callable[[object], object], Any], object]
+    start_batch: Callable[[Iterable[Callable[[Any], object]]], Deferred[Any]]
+
+    def start(self, convert: Callable[[object], object]) -> Deferred[Any]:
+        """Run this query alone; fires with its converted result."""
+        return self.start_batch([partial(self.run, convert)])
 
 
 class PausingQuery(NamedTuple):

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
 from traceback import FrameSummary
 from typing import Any
 
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding.method_calls import ENCODED_UNSET, without_unset
 from ..._encoding.refusals import parts_of
-from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError
+from ...errors import DomainError
 from ...raft import UNSET_FIELDS_LEVEL, Entry, EntryKind
 from .._application._application import Application
 from .._application._declaration import Declaration
@@ -21,7 +20,6 @@ from .._execution._processor import CommandProcessor, Outcome
 from .._execution._proposal import Proposal
 from .._execution._queries import QueryCall
 from .._execution._replies import call_failed
-from .._execution._runner import time_limit_error
 from .._execution._timers import Timers
 from .._processor_parts import ProcessorParts
 from ._applying import ChangeApplier, IndexBuilder
@@ -69,7 +67,7 @@ class EvaluatingProcessor(CommandProcessor):
         )
         self.tasks = Tasks(node, core, state, machine, self.release, parts.submit_for_task)
         self._pausing = PausingQueries(node, state, parts.pauses, parts.deadlines, counts, self._ran)
-        self._threaded = ThreadedQueries(node, parts.deadlines, counts)
+        self._threaded = ThreadedQueries(node, parts.deadlines, counts, self._ran)
 
     # Commands
 
@@ -121,26 +119,10 @@ class EvaluatingProcessor(CommandProcessor):
         answer = self._machine.answer(query, call.reads)
         if isinstance(answer, PausingQuery):  # it has a time limit of its own
             return self._pausing.ask(query.name, answer, call).addBoth(self._answered, call)
-        starts: list[float] = []
-        start = partial(answer.start, call.convert_large, lambda: starts.append(self._clock.seconds()))
-        result = self._threaded.ask(query.name, start, call)
-        return result.addBoth(self._thread_ended, call, starts).addBoth(self._answered, call)
-
-    def _thread_ended(self, result: Any, call: QueryCall, starts: list[float]) -> Any:
-        """Count a query as failed also if it has run for ``method_timeout`` when its caller gives up.
-
-        :param starts: has the time at which a thread has started it, if one has.
-        """
-        error, limit = result.value if isinstance(result, Failure) else None, self._config.method_timeout
-        if isinstance(error, DeadlineExceeded | CancelledError):
-            if starts and self._clock.seconds() - starts[0] >= limit:
-                self._ran(call, time_limit_error(limit, "its caller has given up"))
-        elif isinstance(error, DomainError | ConversionError) or not isinstance(error, ConsensusError):
-            return result if (own := self._ran(call, error)) is None else Failure(own)
-        return result
+        return self._threaded.ask(query.name, answer, call).addBoth(self._answered, call)
 
     def _ran(
-        self, call: QueryCall, error: BaseException | None, stack: list[FrameSummary] | None = None
+        self, call: QueryCall, error: BaseException | None, stack: list[FrameSummary] | None
     ) -> BaseException | None:
         """Count the outcome of a query whose method has run; return the error for its caller."""
         query: Any = call.query

@@ -1,17 +1,18 @@
-"""The queries that wait for a thread, and run there: in batches for fields, and side by side for a database."""
+"""The queries that wait for a thread, and run there in batches: one at a time for fields, several for a database."""
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Container, Iterator
+from contextlib import suppress
 from functools import partial
 from traceback import FrameSummary
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.python.failure import Failure
 
-from ...errors import ConsensusError, DeadlineExceeded, NodeStopped, Overloaded
+from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError, NodeStopped, Overloaded
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
@@ -23,7 +24,16 @@ from .._execution._runner import Job, Runner, still_running_error, time_limit_er
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._pauses import ApplyPauses
 from ._backlog import Backlog
-from ._interfaces import QUERY_THREADS, PausingQuery
+from ._interfaces import QUERY_THREADS, PausingQuery, ThreadedQuery
+
+_BATCH_SECONDS: Final = 0.004
+"""After so long, the queries of a database that have not started leave their batch."""
+_MAX_BATCH: Final = 256
+"""The results of a batch are delivered in one turn of the event loop."""
+_QUICK_BATCH: Final = 16
+"""If so many queries start within that time, further threads would only compete for the interpreter's lock."""
+
+_Ran: TypeAlias = Callable[[QueryCall, BaseException | None, list[FrameSummary] | None], BaseException | None]
 
 
 class _Asked(Deferred[Any]):
@@ -31,6 +41,9 @@ class _Asked(Deferred[Any]):
 
     query: PausingQuery
     """Only for :class:`PausingQueries`."""
+    threaded: ThreadedQuery
+    started_at: float | None = None
+    """When a thread has started it. These two are only for :class:`ThreadedQueries`."""
 
     def __init__(self, method: str, call: QueryCall, now: float) -> None:
         super().__init__()
@@ -79,6 +92,15 @@ class _QueryBacklog(Backlog[_Asked]):
             self._problems.refused(TOO_MANY_QUERIES, f"refuses queries, because {limit:,} are waiting")
             asked.fail(Overloaded("queries", limit))
 
+    def measure(self, batch: list[_Asked], answers: list[_Answer], counts: MethodCounts) -> None:
+        """Note the time of the queries that have an answer, for the estimates and for the status."""
+        seconds = defaultdict[str, list[float]](list)
+        for asked, answer in zip(batch, answers, strict=False):
+            seconds[asked.method].append(answer.seconds)
+        for method, times in seconds.items():
+            counts.ran(method, sum(times))
+            self.measured(method, sum(times) / len(times), self._clock.seconds())
+
     def stop(self) -> None:
         """Fail the queries with ``NodeStopped``."""
         waiting, self.queue = self.queue, deque()
@@ -105,7 +127,7 @@ class PausingQueries(Part):
         pauses: ApplyPauses,
         deadlines: Deadlines,
         counts: MethodCounts,
-        ran: Callable[[QueryCall, BaseException | None, list[FrameSummary] | None], BaseException | None],
+        ran: _Ran,
     ) -> None:
         super().__init__(node)
         self._state = state
@@ -186,21 +208,13 @@ class PausingQueries(Part):
             query.revoke()
         self._backlog.queue.extendleft(reversed(batch[len(answers) :]))
         self._batch_size = len(answers) + 1 if len(answers) < len(batch) else self._config.max_pending_reads
-        self._measure(batch, answers)
+        self._backlog.measure(batch, answers, self._counts)
         resume()  # first, so that entries are applied before the next batch
         if self._backlog.queue:
             self._backlog.check()
             self._timer.start(0)
         for asked, answer in zip(batch, answers, strict=False):
             self._deliver(asked, answer, stack if answer is answers[-1] else None)
-
-    def _measure(self, batch: list[_Asked], answers: list[_Answer]) -> None:
-        seconds = defaultdict[str, list[float]](list)
-        for asked, answer in zip(batch, answers, strict=False):
-            seconds[asked.method].append(answer.seconds)
-        for method, times in seconds.items():
-            self._counts.ran(method, sum(times))
-            self._backlog.measured(method, sum(times) / len(times), self._clock.seconds())
 
     def _deliver(self, asked: _Asked, answer: _Answer, stack: list[FrameSummary] | None) -> None:
         self._counts.report_if_slow(asked.method, answer.seconds, answer.progress)
@@ -216,51 +230,187 @@ class PausingQueries(Part):
         self._backlog.stop()
 
 
-class ThreadedQueries(Part):
-    """Passes as many queries to the machine as that has threads. The others wait here, where they can be refused."""
+class _Batch:
+    """Queries that share a thread, and a transaction that begins after all of them have arrived.
 
-    def __init__(self, node: NodeContext, deadlines: Deadlines, counts: MethodCounts) -> None:
+    The thread takes queries from one end of a deque, and :meth:`split` from the other, so each has one owner. There is
+    no lock, because a thread that is interrupted might never release it.
+
+    :ivar queries: those that the event loop has neither answered nor taken back.
+    :ivar answers: of the queries that have returned or refused. Any other exception ends the batch.
+    :ivar job: fires when the thread is free. Cancelling it interrupts the thread.
+    """
+
+    def __init__(self, queries: list[_Asked], seconds: Callable[[], float]) -> None:
+        self.queries = queries
+        self.answers: list[_Answer] = []
+        self.job: Deferred[object] | None = None
+        self.started_at = seconds()
+        self._seconds = seconds
+        self._first, self._unstarted = queries[0], deque(queries[1:])
+
+    def __iter__(self) -> Iterator[Callable[[object], None]]:
+        """Yield the work of the thread."""
+        asked = self._first
+        while True:
+            yield partial(self._run, asked)
+            try:
+                asked = self._unstarted.popleft()
+            except IndexError:
+                return
+
+    def _run(self, asked: _Asked, state: object) -> None:
+        started = asked.started_at = self._seconds()
+        try:
+            value = asked.threaded.run(asked.call.convert_large, state)
+        except DomainError as error:
+            self.answers.append(_Answer(None, error, self._seconds() - started))
+        else:
+            self.answers.append(_Answer(value, None, self._seconds() - started))
+
+    def split(self) -> tuple[list[_Asked], list[_Asked]]:
+        """Keep only the query that the thread has taken last; return those before it, and those after it.
+
+        The former have their answers, and the latter never start here. So an interruption can hit none of them.
+        """
+        queries, last = self.queries, len(self.queries) - 1
+        with suppress(IndexError):
+            while True:
+                _ = self._unstarted.pop()
+                last -= 1
+        self.queries = [queries[last]]
+        return queries[:last], queries[last + 1 :]
+
+
+class ThreadedQueries(Part):
+    """Passes the queries of one turn of the event loop to a thread of the machine, as a batch.
+
+    Switching threads costs more than a quick query. A batch that takes longer is split, and the idle threads share its
+    rest. Queries for which there is no thread wait here, where they can be refused.
+
+    :param ran: see :class:`PausingQueries`.
+    """
+
+    def __init__(self, node: NodeContext, deadlines: Deadlines, counts: MethodCounts, ran: _Ran) -> None:
         super().__init__(node)
         self._deadlines = deadlines
         self._counts = counts
-        self._running: list[_Asked] = []
-        self._backlog = _QueryBacklog(node, lambda: self._running, QUERY_THREADS)
-        self._timer = Timer(node.clock, self._start)
+        self._ran = ran
+        self._batches: list[_Batch] = []
+        """One for each busy thread, oldest first."""
+        self._shared: list[_Batch] = []
+        """Those of them that have several queries."""
+        self._batch_size = _MAX_BATCH
+        """It is small while queries are slow, so that they use all threads, and the others stay in the backlog."""
+        self._backlog = _QueryBacklog(node, self._running, QUERY_THREADS)
+        self._timer = Timer(node.clock, self._distribute)
 
-    def ask(self, method: str, start: Callable[[], Deferred[Any]], call: QueryCall) -> Deferred[Any]:
-        """Call ``start`` when a thread is free, and cancel its result at the deadline; fires with that result.
-
-        :raises Overloaded: if it would be late.
-        """
+    def ask(self, method: str, query: ThreadedQuery, call: QueryCall) -> Deferred[Any]:
+        """Like :meth:`PausingQueries.ask`, but the query runs until its deadline, or until it is cancelled."""
         asked = _Asked(method, call, self._clock.seconds())
-        if not self._backlog.queue and len(self._running) < QUERY_THREADS:
-            return self._run(asked.submitted_at, asked, start)
+        asked.threaded = query
         self._backlog.add(asked, self._deadlines)
-        self._backlog.check()
-        return asked.addCallback(self._run, asked, start)
+        if self._batches:
+            self._backlog.check()
+        if len(self._batches) < QUERY_THREADS:
+            self._timer.start_by(asked.submitted_at)
+        return asked.addErrback(self._interrupt, asked)
 
-    def _start(self) -> None:
-        while self._backlog.queue and len(self._running) < QUERY_THREADS:
-            if not (asked := self._backlog.queue.popleft()).called:
-                asked.callback(self._clock.seconds())
+    def _running(self) -> list[_Asked]:
+        return [asked for batch in self._batches for asked in batch.queries]
 
-    def _run(self, now: float, asked: _Asked, start: Callable[[], Deferred[Any]]) -> Deferred[Any]:
-        if asked.is_live:
-            asked.call.deadline = now + asked.call.timeout
-        result = asked.call.limit(start())
-        self._running.append(asked)
-        return result.addBoth(self._ended, asked, now)
+    def _distribute(self) -> None:
+        """Split the batches whose time is over, and give waiting queries to idle threads."""
+        for batch in self._shared[::-1]:  # so the oldest queries get to the front of the queue
+            if self._clock.seconds() >= batch.started_at + _BATCH_SECONDS:
+                self._split(batch)
+        for _ in range(QUERY_THREADS - len(self._batches)):
+            has_quick_batch = self._shared and self._batch_size == _MAX_BATCH
+            if has_quick_batch or not (queries := self._take()):
+                break
+            self._start(queries)
+        if self._shared:
+            self._timer.start_by(self._shared[0].started_at + _BATCH_SECONDS)
 
-    def _ended(self, result: Any, asked: _Asked, started: float) -> Any:
+    def _take(self) -> list[_Asked]:
+        """Remove the queries of the next batch from the backlog. A live query runs alone."""
+        queue = self._backlog.queue
+        taken: list[_Asked] = []
+        while queue and len(taken) < self._batch_size and not (taken and (taken[0].is_live or queue[0].is_live)):
+            if not (asked := queue.popleft()).called:
+                taken.append(asked)
+        return taken
+
+    def _start(self, queries: list[_Asked]) -> None:
+        batch, first = _Batch(queries, self._clock.seconds), queries[0]
+        if first.is_live:
+            first.deadline = first.call.deadline = batch.started_at + first.call.timeout
+            self._deadlines.add(first, in_order=True)
+        self._batches.append(batch)
+        if len(queries) > 1:
+            self._shared.append(batch)
+        try:
+            job = first.threaded.start_batch(batch)
+        except Exception:  # only the first query fails, as with an error in the thread
+            job = fail()
+        batch.job = job
+        _ = job.addBoth(self._ended, batch)
+
+    def _split(self, batch: _Batch, has_ended: bool = False) -> None:
+        """Let a batch end with its present query. Answer the earlier ones, and let the later ones wait again."""
+        if batch not in self._shared:
+            return
+        self._shared.remove(batch)
+        done, unstarted = batch.split()
+        started = len(done) + 1
+        self._batch_size = _MAX_BATCH if started >= _QUICK_BATCH or (has_ended and not unstarted) else started + 1
+        self._backlog.queue.extendleft(reversed(unstarted))
+        self._deliver(done, batch.answers)
+
+    def _ended(self, result: object, batch: _Batch) -> None:
         now = self._clock.seconds()
-        self._running.remove(asked)
-        self._counts.ran(asked.method, now - started)
-        self._backlog.measured(asked.method, now - started, now)
+        self._batches.remove(batch)
+        self._split(batch, has_ended=True)
+        [last] = batch.queries
+        answer = _Answer(error=result.value) if isinstance(result, Failure) else batch.answers[-1]
+        self._deliver([last], [_Answer(answer.value, answer.error, now - (last.started_at or batch.started_at))])
+        batch.job = None  # it refers to the batch, whose results would have to wait for the garbage collector
+
+    def _deliver(self, queries: list[_Asked], answers: list[_Answer]) -> None:
+        """Give queries their answers, and go on with those that wait."""
+        self._backlog.measure(queries, answers, self._counts)
         if self._backlog.queue:
             self._backlog.check()
-            self._timer.start_by(now)
-        return result
+            self._timer.start_by(self._clock.seconds())
+        for asked, answer in zip(queries, answers, strict=False):
+            error = answer.error
+            if not asked.called and (error is None or _is_from_method(error)):
+                error = self._ran(asked.call, error, None)
+            if not asked.called:
+                asked.callback(answer.value if error is None else Failure(error))
+
+    def _interrupt(self, failure: Failure, asked: _Asked) -> Failure:
+        """Stop a query whose caller no longer waits. It counts as failed if it has run for ``method_timeout``."""
+        batch = next((each for each in self._batches if asked in each.queries), None)
+        if batch is None:
+            return failure
+        self._split(batch)
+        if asked in batch.queries and batch.job is not None:
+            batch.job.cancel()
+            started, limit = asked.started_at, self._config.method_timeout
+            if started is not None and self._clock.seconds() - started >= limit and not failure.check(NodeStopped):
+                self._ran(asked.call, time_limit_error(limit, "its caller has given up"), None)
+        return failure
 
     def stop(self) -> None:
-        """Fail the waiting queries with ``NodeStopped``. The machine ends the others."""
+        """Fail all queries with ``NodeStopped``, and interrupt those that run."""
+        running, shared, self._shared = self._running(), self._shared, []
+        for batch in shared:
+            batch.split()
+        self._backlog.queue.extendleft(reversed(running))
         self._backlog.stop()
+
+
+def _is_from_method(error: BaseException) -> bool:
+    """Return False for the errors with which a machine refuses or interrupts a query."""
+    return isinstance(error, DomainError | ConversionError) or not isinstance(error, ConsensusError | CancelledError)
