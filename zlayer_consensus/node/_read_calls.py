@@ -60,6 +60,11 @@ class ReadCalls:
         except (TypeError, ValueError, ConsensusError) as error:
             return fail(error)
         may_run = parts.processor.release.may_read if stale else parts.processor.release.may_answer_current
+        try:
+            if (stale or has_read_index) and parts.applied.readable and may_run():
+                return parts.queries.answer(call)
+        except BaseException:  # code of the application may raise anything
+            return fail()
         # The result of a read cannot be a Deferred.
         read = self._submit(lambda: [parts.queries.answer(call)], timeout, stale or has_read_index, forward, may_run)
         return read.addCallback(itemgetter(0))

@@ -240,16 +240,20 @@ class Jobs:
     def _queries(self) -> list[_Job]:
         return [job for job in self._running if isinstance(job, _Query)]
 
+    def _must_queries_give_way(self) -> bool:
+        """Return whether a long log cannot start over now, but could after a pause of the queries."""
+        is_held = self._reading() or (self.applying and self._waiting)  # no checkpoint starts while changes are applied
+        jobs = [job for job, executor in self._running.items() if executor is not self._checkpoints]
+        return bool(is_held) and all(isinstance(job, _Query) for job in jobs)
+
     def _regulate_queries(self) -> None:
         """Start waiting queries, unless the log is too long; interrupt running ones if it would fill the disk."""
-        writer, queries = self.writer, self._queries()
-        others = [job for job, each in self._running.items() if each is not self._checkpoints and job not in queries]
-        is_held = self._reading() or (self.applying and self._waiting)  # no checkpoint starts while changes are applied
-        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and is_held and not others:
+        writer = self.writer
+        if writer is not None and writer.log_pages >= CHECKPOINT_PAGES and self._must_queries_give_way():
             length, room = writer.log_pages * writer.page_bytes, self._room()
             if length > _INTERRUPT_SHARE * room:
                 message = "the query was interrupted, because the changes since its start would have filled the disk"
-                for job in queries:
+                for job in self._queries():
                     job.interrupt(RequestRefused("query_interrupted", message))
             if length > min(_WAIT_BYTES, _WAIT_SHARE * room):
                 return

@@ -326,7 +326,7 @@ class ThreadedQueries(Part):
                 self._split(batch)
         for _ in range(QUERY_THREADS - len(self._batches)):
             has_quick_batch = self._shared and self._batch_size == _MAX_BATCH
-            if has_quick_batch or not (queries := self._take()):
+            if has_quick_batch or not self._backlog.queue or not (queries := self._take()):
                 break
             self._start(queries)
         if self._shared:
@@ -372,8 +372,8 @@ class ThreadedQueries(Part):
         self._batches.remove(batch)
         self._split(batch, has_ended=True)
         [last] = batch.queries
-        answer = _Answer(error=result.value) if isinstance(result, Failure) else batch.answers[-1]
-        self._deliver([last], [_Answer(answer.value, answer.error, now - (last.started_at or batch.started_at))])
+        value, error = (None, result.value) if isinstance(result, Failure) else batch.answers[-1][:2]
+        self._deliver([last], [_Answer(value, error, now - (last.started_at or batch.started_at))])
         batch.job = None  # it refers to the batch, whose results would have to wait for the garbage collector
 
     def _deliver(self, queries: list[_Asked], answers: list[_Answer]) -> None:

@@ -111,9 +111,11 @@ class ApplicationCalls:
         decode = partial(self._decode, self._types.client_query_codec, data, "query")
         try:
             need(client, Right.READ, "send queries")
-        except RequestRefused as error:
-            return fail(error)
-        converting = self._node.serving.convert(decode, len(data), timeout) if self._is_slow(data) else execute(decode)
+            if not self._is_slow(data):
+                return self._node.serving.query_encoded(decode(), timeout, stale)
+            converting = self._node.serving.convert(decode, len(data), timeout)
+        except BaseException:  # code of the application may raise anything
+            converting = fail()
         converting.addErrback(self._redirect, data, is_query=True)
         if len(data) > _SHORT_BYTES:
             converting.addCallback(self._types.kept_encoded, data)
