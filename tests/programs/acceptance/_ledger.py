@@ -1,7 +1,7 @@
 """A list of items as an application of each kind, and a client that appends to it and reads it all the time.
 
 The nodes of a class also run a program that makes bursts of calls.
-Several versions of the package run a copy of this file, so it imports nothing from ``tests``.
+Several versions of the package run a copy of this file and its models, so it imports nothing else from ``tests``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
@@ -24,6 +24,11 @@ import zlayer_consensus as zc
 from zlayer_consensus import blocking, kv
 from zlayer_consensus.errors import ConsensusError
 from zlayer_consensus.sqlite import ReplicatedDatabase
+
+if TYPE_CHECKING or __package__:
+    from ._ledger_models import Entry
+else:  # this is the copy
+    from _ledger_models import Entry
 
 BURSTS = "bursts"
 """While this file exists beside the module, each node that has a file ``bursts-ID`` makes bursts of calls. After each
@@ -61,7 +66,7 @@ machine: zc.Application[Any, Any, Any] = zc.Application(
 
 @dataclass
 class Fields(zc.Replicated):
-    appended: list[str] = field(default_factory=list)
+    appended: list[Entry] = field(default_factory=list)
     counts: dict[int, int] = field(default_factory=dict)
 
     @zc.command
@@ -70,13 +75,13 @@ class Fields(zc.Replicated):
         return self.counts[caller]
 
     @zc.command
-    def append(self, item: str) -> None:
-        self.appended.append(item)
-        _check(item)
+    def append(self, entry: Entry) -> None:
+        self.appended.append(entry)
+        _check(entry.item)
 
     @zc.query
     def items(self, limit: int) -> tuple[int, list[str]]:
-        return len(self.appended), self.appended[:limit]
+        return len(self.appended), [each.item for each in self.appended[:limit]]
 
 
 class Database(ReplicatedDatabase):
@@ -88,9 +93,9 @@ class Database(ReplicatedDatabase):
         return int(self.db.execute(sql, [caller]).fetchone()[0])
 
     @zc.command
-    def append(self, item: str) -> None:
-        self.db.execute("INSERT INTO items VALUES (?)", [item])
-        _check(item)
+    def append(self, entry: Entry) -> None:
+        self.db.execute("INSERT INTO items VALUES (?)", [entry.item])
+        _check(entry.item)
 
     @zc.query
     def items(self, limit: int) -> tuple[int, list[str]]:
@@ -149,7 +154,7 @@ class Ledger:
         if self._kind == "store":
             self.client.put(item, "", lease=404 if item.endswith("!") else 0, timeout=timeout)
         else:
-            self.client.propose(self._class.append(item) if self._class else Append(item), timeout=timeout)
+            self.client.propose(self._class.append(Entry(item=item)) if self._class else Append(item), timeout=timeout)
 
     def items(self, limit: int) -> tuple[int, list[str]]:
         """Return the number of items, and the first of them, each as often as it was appended."""

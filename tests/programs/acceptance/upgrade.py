@@ -26,7 +26,7 @@ from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.raft import TOOLKIT_LEVEL
 
-from . import _ledger
+from . import _ledger, _ledger_models
 from ._harness import Harness, run_scenario
 from ._monitor import Violation
 
@@ -69,6 +69,7 @@ class Upgrade:
 
     async def run(self) -> None:
         shutil.copy(_ledger.__file__, self.module)
+        shutil.copy(_ledger_models.__file__, self.module.parent)
         self.cluster.choose(self.cluster.older or self.former)
         await self.harness.start()
         self.start_client("former", self.former)
@@ -113,7 +114,7 @@ class Upgrade:
         await self.harness.stop([1])
         await self.wait_for_clients()  # an old member may have to take over again
         with self.module.open("a") as module:
-            module.write("# This makes a new release, even if both versions compute its id in the same way.\n")
+            module.write("# This makes a new release for each takeover.\n")
         async with self.bursts(2, 3):
             await self.replace(CURRENT, 1)
             release = (await self.harness.monitor.status(1))["release"]
