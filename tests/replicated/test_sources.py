@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import shutil
 import sys
+import warnings
 from collections.abc import Mapping
 from importlib.machinery import SourceFileLoader
 from pathlib import Path
@@ -78,6 +79,33 @@ def test_release_does_not_depend_on_the_program_the_line_ends_or_an_archive(tmp_
     assert source_hash(tmp_path / "zipped", FILES, zipped=True) == expected
     windows = {name: text.replace("\n", "\r\n") for name, text in FILES.items()}
     assert source_hash(tmp_path / "windows", windows) == expected
+
+
+@pytest.mark.parametrize(
+    ("statement", "changed", "is_new"),
+    [
+        ("from shop.tax import RATE", "__init__", True),
+        ("from shop import *", "tax", True),
+        ("from shop import *", "fees", True),
+        ("from shop import *", "web", False),
+        ("import shop", "tax", False),
+    ],
+)
+def test_modules_that_a_statement_imports_without_naming_them_make_a_release(
+    tmp_path: Path, statement: str, changed: str, is_new: bool
+) -> None:
+    files = FILES | {f"shop/{name}.py": "" for name in ("tax", "fees", "web")}
+    files |= {"kiosk_helpers.py": statement, "shop/__init__.py": "__all__ = ['tax']; __all__ += ['fees']; x = 'web'"}
+    after = source_hash(tmp_path / "after", files | {f"shop/{changed}.py": "# new"})
+    assert (after != source_hash(tmp_path / "before", files)) == is_new
+
+
+def test_release_does_not_depend_on_whether_warnings_are_errors(tmp_path: Path) -> None:
+    files = FILES | {"kiosk_helpers.py": r"import kiosk.web; DIGIT = '\d'"}
+    with warnings.catch_warnings(action="error"):
+        strict = source_hash(tmp_path / "strict", files)
+    with warnings.catch_warnings(action="ignore"):
+        assert source_hash(tmp_path / "lenient", files) == strict
 
 
 @pytest.mark.parametrize("name", ["serve.py", "serve", "serve.v2.py"])

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import ast
 import inspect
-from collections.abc import Container, Iterator
-from typing import Any
+from collections.abc import Container
 
 from ._methods import CommandMethod, Method, QueryMethod
+from ._sources import syntax_of
 
 
 def check_no_call_is_dropped(cls: type, methods: Container[str]) -> None:
@@ -18,7 +18,7 @@ def check_no_call_is_dropped(cls: type, methods: Container[str]) -> None:
     classes = {base.__name__: base for base in reversed(cls.__mro__)}
     for base in cls.__mro__:
         for name, member in vars(base).items():
-            for statement in _statements(member.function if isinstance(member, Method) else member, methods):
+            for statement in syntax_of(member.function if isinstance(member, Method) else member, methods):
                 match statement:
                     case ast.Expr(ast.Call(ast.Attribute(ast.Name(owner), method))) if isinstance(
                         inspect.getattr_static(classes.get(owner), method, None), CommandMethod | QueryMethod
@@ -27,14 +27,3 @@ def check_no_call_is_dropped(cls: type, methods: Container[str]) -> None:
                             f"in {base.__name__}.{name}, {owner}.{method}(...) only makes a call, which is never sent: "
                             f"write self.{method}(...) to run it, set a timer for it, or return it from a task"
                         )
-
-
-def _statements(function: Any, names: Container[str]) -> Iterator[ast.AST]:
-    """Yield the syntax of a function, unless it uses none of these names. Most do not, and parsing takes time."""
-    function = inspect.unwrap(function) if inspect.isfunction(function) else None
-    if inspect.isfunction(function) and any(each in names for each in function.__code__.co_names):
-        try:
-            tree = ast.parse("if True:\n" + inspect.getsource(function))  # a method is indented
-        except (OSError, SyntaxError):
-            return
-        yield from ast.walk(tree)

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import ast
 import csv
-from collections.abc import Callable, Iterator
+import inspect
+import warnings
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import lru_cache
 from importlib.util import decode_source, resolve_name
@@ -43,15 +45,16 @@ def imported_sources(module: ModuleType) -> dict[str, str]:
         return {}
     sources, seen = {}, {start, *unread}
     while unread:
-        name = unread.pop()
+        name, star, _ = unread.pop().partition(".*")
         stem = name.replace(".", "/")
         for place, package in (f"{stem}/__init__.py", name), (f"{stem}.py", name.rpartition(".")[0]):
-            if name not in sources and is_own(place):
+            if is_own(place):
                 with suppress(OSError, SyntaxError, ValueError):  # it is no module, is elsewhere, or is no valid Python
                     sources[name] = decode_source(read(str(root / place)))
-                    found = _imported_names(sources[name], package) - seen
+                    found = _imported_names(sources[name], package, bool(star) and name == package) - seen
                     seen |= found
                     unread += found
+                    break
     return {name: sources[name] for name in sorted(sources)}
 
 
@@ -69,18 +72,38 @@ def _own_files(root: Path, own: str) -> Callable[[str], bool]:
 
 
 @lru_cache(128)
-def _imported_names(source: str, package: str) -> frozenset[str]:
-    """Return the full names that a module imports, other than those of the toolkit. Not all of them are modules."""
+def _imported_names(source: str, package: str, with_all: bool = False) -> frozenset[str]:
+    """Return the full names that a module imports, other than those of the toolkit. Not all of them are modules.
+
+    :param with_all: whether to add those in its ``__all__``, which ``import *`` imports from a package.
+    """
     names: list[str] = []
-    for node in _statements(ast.parse(source)):
+    for node in _statements(_parse(source)):
         if isinstance(node, ast.Import):
-            for each in node.names:  # the statement also makes the parent packages available
-                names += accumulate(each.name.split("."), "{}.{}".format)
+            names += (each.name for each in node.names)
         elif isinstance(node, ast.ImportFrom):
             with suppress(ImportError):  # it has more dots than there are packages
                 base = resolve_name("." * node.level + (node.module or ""), package)
-                names += [base, *(f"{base}.{each.name}" for each in node.names)]
-    return frozenset(each for each in names if each.partition(".")[0] != _TOOLKIT)
+                names += (f"{base}.{each.name}" for each in node.names)
+        elif with_all and isinstance(node, ast.stmt) and ast.unparse(node).startswith("__all__"):
+            names += (f"{package}.{each.value!s}" for each in ast.walk(node) if isinstance(each, ast.Constant))
+    with_parents = (each for name in names for each in accumulate(name.split("."), "{}.{}".format))
+    return frozenset(each for each in with_parents if each.partition(".")[0] != _TOOLKIT)
+
+
+def _parse(source: str) -> ast.Module:
+    """Parse without warnings, such as for an invalid escape, which ``-W error`` would turn into syntax errors."""
+    # The filter matches nothing else. catch_warnings would affect the program's other threads.
+    warnings.filterwarnings("ignore", module="<zconsensus>")
+    return ast.parse(source, "<zconsensus>")
+
+
+def syntax_of(function: object, names: Container[str]) -> Iterator[ast.AST]:
+    """Yield the syntax of a function, unless it uses none of these names. Most do not, and parsing takes time."""
+    function = inspect.unwrap(function) if inspect.isfunction(function) else None
+    if inspect.isfunction(function) and any(each in names for each in function.__code__.co_names):
+        with suppress(OSError, SyntaxError):
+            yield from ast.walk(_parse("if True:\n" + inspect.getsource(function)))  # a method is indented
 
 
 def _statements(tree: ast.AST) -> Iterator[ast.AST]:
