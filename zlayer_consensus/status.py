@@ -191,10 +191,10 @@ class ReleaseStatus(Struct, frozen=True, omit_defaults=True):
     :param resembles: the latest release, up to the leading one, from which it differs only in source or label; or 0. A
         learner reports that as its ``number``, unless its own release has failed, or is at most ``leading``.
     :param unknown_methods: if it has led before, its methods that the leading release does not have.
-    :param migrated: its non-additive migrations that have run since the last release that has passed. If there are any,
-        going back to that one is not safe.
+    :param migrated: its non-additive migrations that have run, and that the last leading release to have passed
+        lacks. If there are any, going back to that one is not safe.
     :param unusable_fields: its fields that a migration which it lacks has changed or removed. For a database, the
-        tables and columns that calls at this member have missed.
+        tables and columns that literal SQL in its class needs, or that calls at this member have missed.
     :param seeks_leader: whether the member has not reached a leader since its start, or since it failed to take over.
     """
 

@@ -219,11 +219,12 @@ class ServerInterface:
         """
         return self._runtime.running().core.advance_time(self._runtime.clock.seconds())
 
-    def redirection(self, method: str, call: bytes = b"", is_query: bool = False) -> NotLeader | None:
+    def redirection(self, method: str, call: bytes | str, is_query: bool = False) -> NotLeader | None:
         """Return the error that sends a client to the leader, unless this node leads and runs the commands of a class.
 
         :param method: that of a call which this node cannot decode.
-        :param call, is_query: the call in CBOR, if it was sent so, and as what.
+        :param call, is_query: the call in CBOR or as text in JSON, and as what it was sent. It may count in a
+            probation.
         :meta private:
         """
         parts = self._runtime.running()

@@ -206,7 +206,7 @@ class ClassMachine(ABC):
         """See :meth:`IEvaluatingMachine.judge`."""
         return judge(verdicts)
 
-    def was_accepted(self, method: str, call: bytes, is_query: bool) -> bool:
+    def was_accepted(self, method: str, call: bytes | str, is_query: bool) -> bool:
         """See :meth:`IEvaluatingMachine.was_accepted`."""
         return self._code.was_accepted(self.records.releases, method, call, is_query)
 

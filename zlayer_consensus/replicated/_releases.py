@@ -34,7 +34,7 @@ from ._records import (
 _KEPT: Final = 50
 """The state remembers so many releases that have led."""
 _MAX_CHECKED_BYTES: Final = 16 << 10
-"""The arguments of a larger call are not compared with their former types, since that happens in the event loop."""
+"""A larger call that cannot be decoded never counts, since it is compared with the former types in the event loop."""
 _AFTER_ROLLBACK: Final = "_after_rollback"
 _MAX_STEM: Final = 60
 """A longer name of a migration would leave no room for that suffix."""
@@ -74,7 +74,7 @@ class Release:
             adds=self._additions(known) if is_stale and not number else (),
             non_additive=tuple(name for name in pending if name in definition.non_additive),
             unknown_methods=self._unknown_methods(known) if number else (),
-            migrated=self._migrated(known),
+            migrated=tuple(name for name in self._unproven(known) if name not in pending),
             resembles=self._resembled(known, leading.number),
         )
 
@@ -93,14 +93,14 @@ class Release:
         leading = _map_in(known, MIGRATIONS)
         return {name: each for name, each in leading.items() if name not in self._definition.migrations}
 
-    def _migrated(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
-        """Return this release's part of :data:`MIGRATED`, unless the leading release has passed."""
-        if MIGRATED not in known:
-            return ()
-        number = Leading(*cbor.loads(known[LEADING])).number.to_bytes(4)
-        has_passed = all(known.get(RELEASE + each.encode()) != number for each in verdicts_in(known).trials)
-        names = () if has_passed else cbor.loads(known[MIGRATED])
-        return tuple(name for name in names if name in self._definition.migrations)
+    def _unproven(self, known: Mapping[bytes, bytes]) -> list[str]:
+        """Return this release's non-additive migrations which the last leading release to have passed lacks."""
+        proven = set(_map_in(known, MIGRATIONS))
+        if MIGRATED in known:
+            number = Leading(*cbor.loads(known[LEADING])).number.to_bytes(4)
+            if any(known.get(RELEASE + each.encode()) == number for each in verdicts_in(known).trials):
+                proven -= set(cbor.loads(known[MIGRATED]))
+        return [name for name in self._definition.non_additive if name not in proven]
 
     def _unknown_methods(self, known: Mapping[bytes, bytes]) -> tuple[str, ...]:
         return tuple(sorted(self._definition.types.call_shapes.keys() - _map_in(known, CALLS).keys()))
@@ -136,12 +136,11 @@ class Release:
         highest = max(numbers.values(), default=0)
         number = numbers.get(self._key, highest + 1)
         forgotten = [key for key, each in numbers.items() if each <= max(highest, number) - _KEPT]
-        proven = _map_in(known, MIGRATIONS).keys() - self._migrated(known)
         return number, {
             **dict.fromkeys(forgotten),
             self._key: number.to_bytes(4),
             MIGRATIONS: cbor.dumps({name: name not in definition.non_additive for name in definition.migrations}),
-            MIGRATED: cbor.dumps([name for name in definition.non_additive if name not in proven]),
+            MIGRATED: cbor.dumps(self._unproven(known)),
             FORMER_CALLS: cbor.dumps(self._changed_calls(known)),
             **{OVERWRITTEN + name.encode(): b"" for name in definition.non_additive},
         }
@@ -152,13 +151,19 @@ class Release:
         former = {name: [name in commands, shape] for name, (shape, _) in _map_in(known, CALLS).items()}
         return {name: each for name, each in former.items() if each != own.get(name)}
 
-    def was_accepted(self, known: Mapping[bytes, bytes], method: str, call: bytes, is_query: bool) -> bool:
+    def was_accepted(self, known: Mapping[bytes, bytes], method: str, call: bytes | str, is_query: bool) -> bool:
         """See :meth:`IEvaluatingMachine.was_accepted`."""
-        types, is_large = self._definition.types, len(call) > _MAX_CHECKED_BYTES
-        if (former := _map_in(known, FORMER_CALLS).get(method)) is not None:
+        if len(call) > _MAX_CHECKED_BYTES:
+            return False
+        types, former = self._definition.types, _map_in(known, FORMER_CALLS).get(method)
+        if isinstance(call, str):
+            # If it also has the present types, a validator has refused it, as the former one may have done.
+            own = types.call_shapes.get(method)
+            return former is not None and has_shape(call, former[1]) and not (own and has_shape(call, own[0]))
+        if former is not None:
             was_command, shape = former
-            return not call or (was_command != is_query and (is_large or has_shape(call, shape)))
-        if is_large or method not in types.slow_calls or method not in types.call_shapes:
+            return was_command != is_query and has_shape(call, shape)
+        if method not in types.slow_calls or method not in types.call_shapes:
             return False
         # With the right types, the constructor of an argument has raised, although that of the caller has not.
         return (method in types.key_shapes) != is_query and has_shape(call, types.call_shapes[method][0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import cache
@@ -15,6 +16,7 @@ import zlayer_consensus as zc
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
+from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.status import ReleaseStatus
 
@@ -78,6 +80,7 @@ _MIGRATIONS: dict[str, tuple[Any, str]] = {
         lambda data: data["amounts"].update(cents=100 * data["amounts"]["euros"]),
         "ALTER TABLE amounts ADD cents INT; UPDATE amounts SET cents = 100 * euros",
     ),
+    "drop": (lambda data: None, "ALTER TABLE amounts DROP euros"),
     "rename": (
         lambda data: data.update(amounts={"cents": 100.0 * data["amounts"]["euros"]}),
         "ALTER TABLE amounts RENAME euros TO cents; UPDATE amounts SET cents = 100 * cents",
@@ -141,3 +144,11 @@ class DeployTestCase(ClassTestCase):
         calls = ApplicationCalls(node, zc.Application(node.machine.definition.cls))
         self.cluster.result(node.ensure_linearizable())
         return calls.query(ANYBODY, cbor.dumps(call), timeout=5, **options).addCallback(cbor.loads)
+
+    def json_call(self, node: zc.ConsensusNode, call: dict[str, Any], is_query: bool = False) -> Deferred[Any]:
+        application, data = zc.Application(node.machine.definition.cls), json.dumps(call).encode()
+        calls = JsonCalls(node, ApplicationCalls(node, application), application.types, 5)
+        self.cluster.result(node.ensure_linearizable())
+        if is_query:
+            return Deferred.fromCoroutine(calls.query(ANYBODY, data, timeout=5))
+        return Deferred.fromCoroutine(calls.propose(ANYBODY, data, session=0, sequence=0, timeout=5))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from datetime import date
 from typing import Any
 
 import pytest
@@ -93,6 +94,27 @@ class Offers:
         return offer.euros > 0
 
 
+class Bids:
+    @zc.command
+    def bid(self, offers: list[Offer], day: date) -> None:
+        pass
+
+
+class BidsWithNote:
+    @zc.command
+    def bid(self, offers: list[Offer], day: date, note: str = "") -> None:
+        pass
+
+
+class BidsByWeek:
+    @zc.command
+    def bid(self, offers: list[Offer], day: int) -> None:
+        pass
+
+
+BID: dict[str, Any] = {"offers": [{"euros": 1}], "day": "2030-01-01"}
+
+
 class Reminders:
     @zc.command
     def remind(self: Any, number: int) -> None:
@@ -165,6 +187,33 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.failure_of(new), "")
         self.failures(self.client_query(new, {"balance": {}}) for _ in range(5))
         self.assertIn("balance has failed in 5 of 5 calls, last with UnknownCall", self.failure_of(new))
+
+    def assert_only_valid_bids_count(self, trait: Any) -> None:
+        self.deploy(2, Bids)
+        new = self.deploy(3, trait)
+        wrong = [{}, BID | {"day": "never"}, BID | {"offers": [{"euros": "1"}]}, BID | {"offers": [1]}, BID | {"x": 1}]
+        self.assertEqual(self.failures([self.json_call(new, {"bid": each}) for each in wrong * 5]), 25)
+        self.assertEqual(self.failure_of(new), "")
+        self.failures([self.json_call(new, {"bid": BID}) for _ in range(5)])
+        self.assertIn("bid has failed in 5 of 5 calls", self.failure_of(new))
+
+    def test_json_for_a_changed_method_counts_only_if_it_has_the_former_types(self) -> None:
+        self.assert_only_valid_bids_count(BidsByWeek)
+
+    def test_json_for_a_removed_method_counts_only_if_it_has_the_former_types(self) -> None:
+        self.assert_only_valid_bids_count("without_bids")
+
+    def test_json_that_a_validator_refuses_does_not_count(self) -> None:
+        self.deploy(2, Bids)
+        new = self.deploy(3, BidsWithNote)
+        self.patch(Offer, "__post_init__", lambda offer: int("too low"))
+        self.assertEqual(self.failures([self.json_call(new, {"bid": BID}) for _ in range(5)]), 5)
+        self.assertEqual(self.failure_of(new), "")
+
+    def test_large_malformed_calls_of_a_changed_method_do_not_count(self) -> None:
+        new = self.deploy(2, OtherParameters)
+        self.assertEqual(self.failures(self.client_query(new, {"balance": {"x": bytes(20_000)}}) for _ in range(5)), 5)
+        self.assertEqual(self.failure_of(new), "")
 
     def test_bug_in_the_constructor_of_an_argument_counts(self) -> None:
         self.deploy(2, Offers)

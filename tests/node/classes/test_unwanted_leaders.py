@@ -19,6 +19,19 @@ class Notes:
         pass
 
 
+class BalanceAsText:
+    @zc.query
+    def balance(self, heirs: int = 1) -> str:
+        return "ten"
+
+
+class LiteralSql:
+    @zc.command
+    def reset(self: Any, euros: int) -> None:
+        self.db.execute("DELETE FROM amounts")
+        self.db.execute("INSERT INTO amounts (euros) VALUES (?)", [euros])
+
+
 class FieldsTests(DeployTestCase):
     def leave_alone(self, *traits: Any) -> zc.ConsensusNode:
         """Crash node 1, and start the others with a release; return their leader."""
@@ -131,6 +144,20 @@ class FieldsTests(DeployTestCase):
         self.assertIn("probation = 0", problem.remedy)
         self.assertIs(self.deploy(2, "bug", "rename", probation=0), self.cluster.leader())
 
+    def test_advice_is_still_to_go_forward_when_a_failed_release_returns_after_a_rollback(self) -> None:
+        self.deploy_a_bug(2, "rename")
+        self.propose(Account.pad(0), self.deploy(2))
+        again = self.install(2, "bug", "rename")
+        self.cluster.run(2, step=0.05)
+        (problem,) = (each for each in again.metrics().problems if each.kind == "release_failed")
+        self.assertRegex(problem.remedy, "^go forward.* migrations rename,")
+
+    def test_result_that_an_old_member_cannot_decode_is_explained_by_the_releases(self) -> None:
+        self.deploy(2, "rename", BalanceAsText)
+        old = self.nodes[1]
+        for query in (self.json_call(old, {"balance": {}}, is_query=True), old.query(Account.balance())):
+            self.assertRegex(str(self.cluster.error(query, zc.ConversionError)), "got str; .*release.* node 1")
+
     def test_member_with_an_earlier_release_is_ready_and_names_the_methods_that_do_not_work(self) -> None:
         for node_id, traits in ((2, [Notes]), (2, []), (3, ["later"]), (2, [Notes])):
             self.deploy(node_id, *traits, probation=0)
@@ -161,3 +188,13 @@ class DatabaseTests(FieldsTests):
     def test_stale_release_runs_no_migration_while_a_voter_is_silent(self) -> None:
         self.deploy(1, "notes", probation=0)
         self.assert_does_not_migrate(self.leave_alone("cents"), "notes")
+
+    def test_column_that_literal_sql_lacks_after_a_rollback_is_an_error_before_any_call(self) -> None:
+        self.deploy(2, LiteralSql)
+        error = "has the leading release, which cannot use euros"
+        for migrations, expected in ((["cents"], []), (["cents", "drop"], [error])):
+            self.deploy(2, *migrations)
+            self.install(2, LiteralSql)
+            self.cluster.run(2, step=0.05)
+            self.assertEqual(list(problems_of(self.nodes[2], "fields_unusable").values()), expected)
+        self.assertEqual(self.query(Account.balance(), self.deploy(2, "cents", "drop")), 10)

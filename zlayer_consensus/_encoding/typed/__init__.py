@@ -45,7 +45,7 @@ from ._forms import (
     type_name,
     wrong_type,
 )
-from ._json import from_json, has_long_json, key_from_json, plain_to_json, to_json
+from ._json import check_json, from_json, has_long_json, key_from_json, plain_to_json, to_json
 from ._state import StateCodec
 from .compare import compare
 
@@ -315,12 +315,15 @@ def _find_incompatibility(data: bytes, old_shape: Shape, what: str) -> str:
     return ""
 
 
-def has_shape(data: bytes, shape: Shape) -> bool:
-    """Return whether data, which may be malformed, is the encoding of a value whose type has this shape."""
+def has_shape(data: bytes | str, shape: Shape) -> bool:
+    """Return whether CBOR, or text in JSON, which may be malformed, encodes a value whose type has this shape."""
     try:
-        return not _find_incompatibility(data, shape, "value")
+        if isinstance(data, bytes):
+            return not _find_incompatibility(data, shape, "value")
+        check_json(form_of_shape(shape), data)
     except Exception:  # the forms are made for data that one of them has encoded
         return False
+    return True
 
 
 def codec_for(

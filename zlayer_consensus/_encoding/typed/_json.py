@@ -38,6 +38,8 @@ class _Models(Enum):
     """A model for which no validator has run."""
     INPUT = auto()
     """A dict for the model around it to validate. That would run some validators of an instance a second time."""
+    CHECKED = auto()
+    """A placeholder, since only its shape is known. That cannot be encoded, so each value is checked at once."""
 
     def as_instances(self) -> _Models:
         """Return the choice for where a dict will not do, since it has no hash, and does not name its class."""
@@ -82,7 +84,14 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
             return make_container(
                 form.kind, [_inside(f"[{n}]", form.item, item, models) for n, item in enumerate(value)]
             )
+    if models is _Models.CHECKED:
+        form.write(_with_floats(value), 0, Walk())
     return _with_floats(value)
+
+
+def check_json(form: Form, text: str) -> None:
+    """Raise an exception unless JSON fits the form of a shape."""
+    from_json(form, json.loads(text, **EXACT_NUMBERS), _Models.CHECKED)
 
 
 def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:

@@ -242,10 +242,10 @@ class IEvaluatingMachine(IStateMachine, IStateDigest):
     def note_failure(error: BaseException) -> None:
         """Receive the exception of a method that has run at this member, while its release leads."""
 
-    def was_accepted(method: str, call: bytes, is_query: bool) -> bool:
+    def was_accepted(method: str, call: bytes | str, is_query: bool) -> bool:
         """Return whether the former release would have accepted a call that the leading one cannot decode.
 
-        :param call: empty if only the method is known.
+        :param call: in CBOR; or as text in JSON, whose route does not say whether it is a query.
         """
 
     def next_due(context: ApplyContext) -> int | None:

@@ -181,7 +181,7 @@ class Probation(Part):
             return self._failures[method] == self._calls[method]  # it has not run, but no call has worked yet
         return not (isinstance(error, ChangesTooLarge | StorageFull) or is_too_large(error))
 
-    def unknown(self, method: str, call: bytes, is_query: bool) -> None:
+    def unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
         """Count a call that this release cannot decode; see :meth:`IEvaluatingMachine.was_accepted`."""
         if self.seconds_left() is not None and self._machine.was_accepted(method, call, is_query):
             self.count(method, UnknownCall(method, "the former release has accepted it"))

@@ -195,7 +195,7 @@ class Releases(Part, OwnRelease):
         """Return whether this member leads, and its release runs the commands."""
         return self._core.leads and self.may_run_commands
 
-    def refused_as_unknown(self, method: str, call: bytes, is_query: bool) -> None:
+    def refused_as_unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
         """Count the call against a release on probation."""
         if not method.startswith("_"):  # no release accepts these from a client
             self.probation.unknown(method, call, is_query)

@@ -76,7 +76,7 @@ class OwnRelease:
         """Return whether a call that this member's code does not know is unknown to the whole cluster."""
         return True
 
-    def refused_as_unknown(self, method: str, call: bytes, is_query: bool) -> None:
+    def refused_as_unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
         """Note that a client's call was not even proposed, because this member cannot decode it."""
 
     def start(self) -> None:

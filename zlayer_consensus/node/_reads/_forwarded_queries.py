@@ -12,6 +12,7 @@ from twisted.internet.defer import CancelledError, Deferred, execute, maybeDefer
 from twisted.python.failure import Failure
 
 from ..._encoding.method_calls import OWN_PREFIX
+from ..._encoding.raft_types import of_other_release
 from ..._read_sets import ANY_WRITE
 from ...errors import (
     CallFailed,
@@ -203,7 +204,11 @@ class ForwardedQueries(Part):
             await self._when_applied(reply.index)  # or the next result of this live query could be an older one
         if call.encoded:
             return reply.payload
-        return await self._decode(self._types.result_codec(call.query, large=True).decode, reply.payload, call.timeout)
+        codec = self._types.result_codec(call.query, large=True)
+        try:
+            return await self._decode(codec.decode, reply.payload, call.timeout)
+        except ConversionError as problem:
+            raise of_other_release(problem, self._me.node_id) from None
 
     def _decode(self, decode: Callable[[bytes], Any], data: bytes, timeout: float) -> Deferred[Any]:
         if len(data) > _LARGE_BYTES or self._types.slow_calls:

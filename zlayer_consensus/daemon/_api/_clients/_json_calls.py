@@ -13,7 +13,7 @@ import msgspec
 from ...._access.rights import Principal, Right
 from ...._encoding.calls import MAX_REPLY_BYTES
 from ...._encoding.json import EXACT_NUMBERS
-from ...._encoding.raft_types import RaftTypes
+from ...._encoding.raft_types import RaftTypes, of_other_release
 from ...._encoding.typed import Codec, TypedCodec, has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ...._read_sets import LiveResult
@@ -106,8 +106,8 @@ class JsonCalls:
             raise ConversionError(what, "JSON", str(error)) from None
         if name not in known and (is_query or self._types.client_commands is not Any):
             missing = "" if name in self._commands or name in self._queries else name
-            release, redirect = self._node.metrics().release, self._node.serving.redirection(missing)
-            if release is not None and release.number != release.leading and redirect:
+            redirect = self._node.serving.redirection(missing, data.decode(errors="replace"))
+            if redirect and self._has_other_release():
                 raise redirect
             lists = (("commands", self._commands), ("queries", self._queries))
             listed = "".join(
@@ -131,7 +131,16 @@ class JsonCalls:
             return encoded, partial(self._as_json, of_result)
 
         in_thread = self._types.has_validators(name) or _marks_in(data) > FEW_VALUES
-        return await self._node.serving.convert(convert, len(data), timeout) if in_thread else convert()
+        try:
+            return await self._node.serving.convert(convert, len(data), timeout) if in_thread else convert()
+        except ConversionError:
+            # It is only counted: a redirection would hide the caller's mistake during every deploy.
+            self._node.serving.redirection(name, data.decode(errors="replace"))
+            raise
+
+    def _has_other_release(self) -> bool:
+        release = self._node.metrics().release
+        return release is not None and release.number != release.leading
 
     async def _as_json(self, codec: Codec, data: bytes) -> bytes:
         def convert() -> bytes:
@@ -143,7 +152,12 @@ class JsonCalls:
 
         has_constructors = isinstance(codec, TypedCodec) and codec.has_constructors
         in_thread = has_constructors or len(data) > _FEW_BYTES or has_many_values(data)
-        return await self._node.serving.convert(convert, len(data), self._timeout) if in_thread else convert()
+        try:
+            return await self._node.serving.convert(convert, len(data), self._timeout) if in_thread else convert()
+        except ConversionError as error:
+            if error.type_name != "JSON" and self._has_other_release():
+                raise of_other_release(error, self._node.node_id) from None
+            raise
 
 
 def _marks_in(data: bytes) -> int:
