@@ -15,8 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 
-from ._classes import measure_classes, measure_overload, measure_queries
-from ._clients import measure_callers, measure_clients
+from ._clients import measure_callers
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._coordination import measure_coordination
 from ._idle import measure_idle
@@ -26,11 +25,12 @@ from ._lost_leader import measure_lost_leaders
 from ._machine import describe
 from ._measure import ENCRYPTED, OURS, Row
 from ._messages import measure_messages
+from ._overload import measure_overload
 from ._propose import measure_proposals, missing_pysyncobj
 from ._protocols import measure_protocols, missing_h2load
 from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, TARGET_ROLES, cases, measure_requests
-from ._sizes import measure_entries, measure_keys, measure_nodes
+from ._sizes import measure_keys, measure_nodes
 from ._sqlite import measure_sqlite
 from ._types import measure_types
 from ._wan import measure_wan, missing_wan
@@ -86,8 +86,6 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     match part:
         case "callers":
             yield from measure_callers(home, options.rounds, seconds / 5 if quick else seconds)
-        case "clients":
-            yield from measure_clients(home, options.rounds, seconds / 5 if quick else seconds)
         case "requests":
             wanted = cases(options.kinds, options.at, options.sizes, options.connections)
             with _clusters(home, options.against) as clusters:
@@ -99,16 +97,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_coordination(home, watchers, leases, options.rounds, seconds)
         case "messages":
             yield from measure_messages()
-        case "proposals" | "forwarded":
-            yield from measure_proposals(
-                home, options.rounds, seconds, options.against, at_follower=part == "forwarded"
-            )
-        case "classes":
-            yield from measure_classes(
-                home, [1000] if quick else [1000, 10**6], options.rounds, seconds, options.against
-            )
-        case "queries":
-            yield from measure_queries(home, options.rounds, seconds, options.against)
+        case "proposals":
+            yield from measure_proposals(home, options.rounds, seconds, options.against)
         case "indexes":
             yield from measure_indexes(home, [1000, 50_000] if quick else [1000, 10**6])
         case "live":
@@ -125,8 +115,6 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "keys":
             counts = [1000, 10_000] if quick else [1000, 100_000, 1_000_000]
             yield from measure_keys(home, counts, (1 if quick else 10) * seconds)
-        case "entries":
-            yield from measure_entries(home, [10**power for power in range(3, 5 if quick else 8)])
         case "idle":
             # Python compiles the modules at their first import, and the process keeps the memory that this takes.
             with _clusters(os.path.join(home, "first"), options.against, also_encrypted=True):

@@ -58,22 +58,6 @@ class _Run:
         print(json.dumps({"seconds": seconds, "cpu": cpu, "latencies": self._latencies}), flush=True)
 
 
-def _with_twisted(address: str) -> None:
-    from twisted.internet import defer, task, threads
-
-    from zlayer_consensus.kv import KeyValueClient
-
-    async def serve(reactor: Any) -> None:
-        client = KeyValueClient(reactor, [address])
-        while line := await threads.deferToThread(sys.stdin.readline):
-            run = _Run(client, line)
-            await defer.gatherResults([defer.Deferred.fromCoroutine(run.call()) for _ in range(run.count)])
-            run.report()
-        await client.close()
-
-    task.react(serve)
-
-
 def _with_asyncio(connect: Callable[[], Any]) -> None:
     async def serve() -> None:
         async with connect() as client:
@@ -99,8 +83,6 @@ def main(name: str, host: str, port: str) -> None:
     """Use the client of this name until the input ends."""
     address = f"{host}:{port}"
     match name:
-        case "KeyValueClient":
-            _with_twisted(address)
         case "aio.KeyValueClient":
             from zlayer_consensus import aio
 

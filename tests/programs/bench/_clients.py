@@ -15,12 +15,9 @@ from tests.programs.compat._environment import install
 
 from ._clusters import Etcd, HttpCluster, ZLayer
 from ._measure import OURS, Meter, Row, measure_in_rounds, summary
-from ._requests import CONNECTIONS
 
-__all__ = ["measure_callers", "measure_clients"]
+__all__ = ["measure_callers"]
 
-_DETAILS_AT = 64
-"""The number of calls at a time for which a row also has processor times."""
 _CALLERS = (
     ("1 thread", "blocking.KeyValueClient", "etcd3", 1, 1),
     ("16 threads", "blocking.KeyValueClient", "etcd3", 1, 16),
@@ -103,28 +100,3 @@ def measure_callers(directory: str, rounds: int, seconds: float) -> Iterator[Row
                     row[f"{kind}_share"] = f"{own['per_second'] / theirs['per_second']:.2f}"
                     row |= {f"{kind}_{key}": own[key] for key in ("per_second", "client_us", "steal_percent")}
                 yield row
-
-
-def measure_clients(directory: str, rounds: int, seconds: float) -> Iterator[Row]:
-    """Yield a row for each client's puts, and then for its gets, with the rate for each number of calls at a time."""
-    with ExitStack() as stack:
-        ours = stack.enter_context(ZLayer(os.path.join(directory, "here")))
-        ours.wait_ready()  # otherwise the next cluster may pick the same ports
-        pairs: list[tuple[str, str, HttpCluster]] = [
-            (client, OURS, ours) for client in ("KeyValueClient", "aio.KeyValueClient", "blocking.KeyValueClient")
-        ]
-        pairs.append(("aetcd", f"{OURS}, gRPC", ours))
-        if not Etcd.missing():
-            etcd = stack.enter_context(Etcd(os.path.join(directory, "etcd")))
-            etcd.wait_ready()
-            pairs += [(client, Etcd.name("gRPC"), etcd) for client in ("aetcd", "etcd3")]
-        programs = {f"{pair[0]} at {pair[1]}": stack.enter_context(closing(_Program(*pair))) for pair in pairs}
-        for kind in ("put", "get"):  # the puts create the keys
-            rows: list[Row] = [{"kind": kind, **program.names} for program in programs.values()]
-            for count in CONNECTIONS:
-                measure = partial(_Program.measure, kind=kind, count=count, seconds=seconds)
-                for row, found in zip(rows, measure_in_rounds(programs, rounds, measure), strict=True):
-                    row[f"per_second_{count}"] = found["per_second"]
-                    if count == _DETAILS_AT:
-                        row |= {key: found[key] for key in ("client_us", "leader_us", "steal_percent")}
-            yield from rows

@@ -14,11 +14,12 @@ from collections.abc import Callable, Mapping
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Self, TypeVar
 
+from tests import ROOT
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus.tls import CertificateAuthority
 
-__all__ = ["Etcd", "HttpCluster", "MeasuredCluster", "ZLayer", "post", "request_json", "wait_for"]
+__all__ = ["Checkout", "Etcd", "HttpCluster", "MeasuredCluster", "ZLayer", "post", "request_json", "wait_for"]
 
 HOST = "127.0.0.1"
 T = TypeVar("T")
@@ -169,6 +170,21 @@ class ZLayer(HttpCluster):
 
     def stop(self) -> None:
         self.processes.stop()
+
+
+class Checkout(ZLayer):
+    """Three nodes that run the product of any checkout with an application from the tests of this one.
+
+    :ivar modules: a directory from which a process can import the same code.
+    """
+
+    def __init__(self, directory: str, source: str, application: str) -> None:
+        self.modules = f"{directory}-modules"
+        os.makedirs(self.modules)
+        os.symlink(os.path.abspath(f"{source}/zlayer_consensus"), f"{self.modules}/zlayer_consensus")
+        os.symlink(ROOT / "tests", f"{self.modules}/tests")
+        path = os.pathsep.join([self.modules, str(ROOT)])  # twistd finds its plugin in the second
+        super().__init__(directory, application=application, variables={"PYTHONPATH": path})
 
 
 class Etcd(HttpCluster):

@@ -102,9 +102,7 @@ def missing_pysyncobj() -> str:
     return "" if find_spec("pysyncobj") else "PySyncObj is not installed; `make venv` does it"
 
 
-def measure_proposals(
-    directory: str, rounds: int, seconds: float, against: str | None = None, *, at_follower: bool = False
-) -> Iterator[Row]:
+def measure_proposals(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
     """Measure each number of outstanding proposals several times, alternating between the clusters; yield the medians.
 
     :param directory: for the data of all clusters.
@@ -119,24 +117,23 @@ def measure_proposals(
             clusters[f"version {other.status(other.leader())['version']}"] = other
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
-        for count in (1, 1000) if at_follower else OUTSTANDING:
-            measure = partial(measure_outstanding, outstanding=count, seconds=seconds, at_follower=at_follower)
+        for count in OUTSTANDING:
+            measure = partial(measure_outstanding, outstanding=count, seconds=seconds)
             for row in measure_in_rounds(clusters, rounds, measure):
                 yield {"outstanding": count, **row}
 
 
 def measure_outstanding(
-    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False, at_follower: bool = False
+    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False
 ) -> dict[str, float]:
     """Measure one round, after a warm-up.
 
     :param may_fail: whether the caller reports failed commands. Otherwise they end the benchmark.
     """
     leader = cluster.leader()
-    caller = (leader + at_follower) % cluster.nodes
-    cluster.propose(caller, outstanding, seconds / 5)
+    cluster.propose(leader, outstanding, seconds / 5)
     meter = Meter(cluster)
-    found = cluster.propose(caller, outstanding, seconds)
+    found = cluster.propose(leader, outstanding, seconds)
     if not isinstance(found, dict) or (found.get("failed") and not may_fail):
         raise RuntimeError(f"{type(cluster).__name__} has not proposed: {found}")
     return {**found, **meter.per_request(leader, found["count"])}

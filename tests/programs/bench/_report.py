@@ -9,7 +9,6 @@ import csv
 import io
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
 from itertools import product
 from typing import Any, Final
 
@@ -19,7 +18,6 @@ from tests import ROOT
 
 from ._chart import Panel, draw, thousands
 from ._measure import OURS, Row
-from ._requests import CONNECTIONS
 
 __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
@@ -68,15 +66,6 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("steal (%)", "put_steal_percent"),
         Column("compared with", "peer"),
     ),
-    "clients": (
-        Column("call", "kind", 4),
-        Column("client", "client", 15),
-        _CLUSTER,
-        *(Column(f"{count} at a time", f"per_second_{count}") for count in CONNECTIONS),
-        Column("client CPU (µs)", "client_us"),
-        Column("leader CPU (µs)", "leader_us"),
-        Column("steal (%)", "steal_percent"),
-    ),
     "requests": (
         Column("request", "kind"),
         Column("bytes", "size"),
@@ -102,22 +91,6 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("saved (%)", "saved_percent"),
     ),
     "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
-    "forwarded": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
-    "classes": (
-        Column("state", "state"),
-        Column("items", "items", 9),
-        Column("call", "call"),
-        Column("outstanding", "outstanding"),
-        _CLUSTER,
-        *(column for column in _LATENCIES if column.key != "p999_ms"),
-        Column("slowest during a snapshot (ms)", "pause_ms"),
-    ),
-    "queries": (
-        Column("queries at a time", "outstanding"),
-        _CLUSTER,
-        *(column for column in _LATENCIES if column.key != "p999_ms"),
-        Column("refused", "failed"),
-    ),
     "indexes": (
         Column("items", "items"),
         Column("write (ms)", "write_ms"),
@@ -166,7 +139,6 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("written per put (bytes)", "written_bytes"),
         *_COSTS,
     ),
-    "entries": (Column("entries", "entries"), *_COSTS),
     "idle": (
         _CLUSTER,
         Column("leader (% of a core)", "leader_percent"),
@@ -318,12 +290,12 @@ def _draw_proposals(rows: Sequence[Row]) -> str:
     return draw("Commands per second by the number of outstanding ones", panels)
 
 
-def _draw_growth(rows: Sequence[Row], across: str) -> str:
+def _draw_keys(rows: Sequence[Row]) -> str:
     panels = [
-        Panel("Seconds until the node is ready", across, _lines(rows, across, "start_s")),
-        Panel("Memory (MB)", across, _lines(rows, across, "memory_mb")),
+        Panel("Seconds until the node is ready", "keys", _lines(rows, "keys", "start_s")),
+        Panel("Memory (MB)", "keys", _lines(rows, "keys", "memory_mb")),
     ]
-    return draw(f"Start and memory by the number of {across}", panels)
+    return draw("Start and memory by the number of keys", panels)
 
 
 def _draw_kills(rows: Sequence[Row]) -> str:
@@ -350,8 +322,7 @@ def _draw_wan(rows: Sequence[Row]) -> str:
 _CHARTS: Final[Mapping[str, Callable[[Sequence[Row]], str]]] = {
     "requests": _draw_requests,
     "proposals": _draw_proposals,
-    "keys": partial(_draw_growth, across="keys"),
-    "entries": partial(_draw_growth, across="entries"),
+    "keys": _draw_keys,
     "kills": _draw_kills,
     "wan": _draw_wan,
 }

@@ -1,4 +1,4 @@
-"""Measures a node's resource use as its cluster, its state and its log grow."""
+"""Measures a node's resource use as its cluster and its state grow."""
 
 from __future__ import annotations
 
@@ -11,14 +11,12 @@ from contextlib import ExitStack
 from functools import partial
 from random import Random
 
-from tests.programs.acceptance.large_log import APPLICATION, RAFT, STORAGE, fill_stopped
-
 from ._clusters import Etcd, HttpCluster, ZLayer, post, request_json
 from ._load import send
 from ._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, measure_in_rounds, memory
 from ._requests import Case, measure_case
 
-__all__ = ["measure_entries", "measure_keys", "measure_nodes", "snapshot_and_stalls"]
+__all__ = ["measure_keys", "measure_nodes", "snapshot_and_stalls"]
 
 _BATCH = 100
 """Keys in one transaction while the store is filled, and transactions that are in memory at a time."""
@@ -64,19 +62,6 @@ def measure_keys(directory: str, counts: Sequence[int], seconds: float) -> Itera
             row |= {**snapshot_and_stalls(cluster), "memory_mb": memory(cluster.pid(0))}
             _stop(cluster)
             yield {**row, "start_s": _restart(cluster)}
-
-
-def measure_entries(directory: str, counts: Sequence[int]) -> Iterator[Row]:
-    """Yield what a node takes whose log has so many entries, all of them in its last snapshot."""
-    for count in counts:
-        home = os.path.join(directory, f"entries-{count}")
-        with ZLayer(home, 1, raft=RAFT, storage=STORAGE, application=APPLICATION) as cluster:
-            cluster.wait_ready()
-            _stop(cluster)
-            data = os.path.join(cluster.processes.nodes[1].directory, "data")
-            fill_stopped(data, count, STORAGE["segment_bytes"])
-            row = {"entries": count, "start_s": _restart(cluster), **snapshot_and_stalls(cluster)}
-            yield {**row, "memory_mb": memory(cluster.pid(0), "VmHWM")}
 
 
 def snapshot_and_stalls(cluster: ZLayer) -> Row:
