@@ -144,8 +144,8 @@ compat: venv ## Run programs that were written for etcd, and compare the results
 	@$(BIN)/python -m tests.programs.compat $(ONLY) $(if $(ETCD),--etcd)
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
-# Beside the nodes of another checkout: make bench ONLY=overload AGAINST=../other
-bench: venv ## Measure clusters beside etcd and PySyncObj, for docs/concepts/performance.rst
+# Beside the nodes of another checkout: make bench ONLY=payments AGAINST=../other
+bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
 	@$(BIN)/python -m tests.programs.bench $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 demo: install ## Start a cluster on this machine and show it at work

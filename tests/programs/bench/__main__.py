@@ -26,6 +26,7 @@ from ._machine import describe
 from ._measure import ENCRYPTED, OURS, Row
 from ._messages import measure_messages
 from ._overload import measure_overload
+from ._payments import measure_payments, missing_postgresql
 from ._propose import measure_proposals, missing_pysyncobj
 from ._protocols import measure_protocols, missing_h2load
 from ._report import TABLES, Column, cells, save
@@ -63,7 +64,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     # Exit cleanly, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     signal.signal(signal.SIGHUP, lambda *_: sys.exit(1))
-    for missing in filter(None, [Etcd.missing(), missing_h2load(), missing_pysyncobj(), missing_wan()]):
+    for missing in filter(
+        None, [Etcd.missing(), missing_h2load(), missing_postgresql(), missing_pysyncobj(), missing_wan()]
+    ):
         print(f"Left out: {missing}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="zconsensus-bench-")
     try:
@@ -84,6 +87,9 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     """Measure one part, at full size or quickly."""
     quick, seconds = options.quick, options.seconds
     match part:
+        case "payments":
+            accounts, duration = (1000, seconds / 5) if quick else (100_000, seconds)
+            yield from measure_payments(home, accounts, options.rounds, duration, options.against)
         case "callers":
             yield from measure_callers(home, options.rounds, seconds / 5 if quick else seconds)
         case "requests":

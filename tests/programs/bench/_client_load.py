@@ -19,6 +19,10 @@ from typing import Any
 
 _KEYS = [b"bench-%03d" % number for number in range(256)]
 _VALUE = b"0123456789" * 10
+_ARGUMENTS: dict[str, list[tuple[bytes, ...]]] = {
+    "put": [(key, _VALUE) for key in _KEYS],
+    "get": [(key,) for key in _KEYS],
+}
 
 
 class _Run:
@@ -27,7 +31,7 @@ class _Run:
     def __init__(self, client: Any, line: str) -> None:
         name, self.count, self._seconds = json.loads(line)
         self._method = getattr(client, name)
-        self._arguments = cycle([(key, _VALUE) if name == "put" else (key,) for key in _KEYS])
+        self._arguments = cycle(_ARGUMENTS.get(name, [()]))
         self._latencies: list[float] = []
         self.start()
 
@@ -58,7 +62,9 @@ class _Run:
         print(json.dumps({"seconds": seconds, "cpu": cpu, "latencies": self._latencies}), flush=True)
 
 
-def _with_asyncio(connect: Callable[[], Any]) -> None:
+def with_asyncio(connect: Callable[[], Any]) -> None:
+    """Call the methods of the client that ``async with connect()`` gives, until the input ends."""
+
     async def serve() -> None:
         async with connect() as client:
             while line := await asyncio.to_thread(sys.stdin.readline):
@@ -86,13 +92,13 @@ def main(name: str, host: str, port: str) -> None:
         case "aio.KeyValueClient":
             from zlayer_consensus import aio
 
-            _with_asyncio(lambda: aio.KeyValueClient([address]))
+            with_asyncio(lambda: aio.KeyValueClient([address]))
         case "blocking.KeyValueClient":
             from zlayer_consensus import blocking
 
             _with_threads(blocking.KeyValueClient([address]))
         case "aetcd":
-            _with_asyncio(lambda: import_module("aetcd").Client(host, int(port)))
+            with_asyncio(lambda: import_module("aetcd").Client(host, int(port)))
         case "etcd3":
             _with_threads(import_module("etcd3").client(host, int(port)))
 

@@ -14,9 +14,9 @@ from tests import ROOT
 from tests.programs.compat._environment import install
 
 from ._clusters import Etcd, HttpCluster, ZLayer
-from ._measure import OURS, Meter, Row, measure_in_rounds, summary
+from ._measure import OURS, Row, measure_in_rounds, summary
 
-__all__ = ["measure_callers"]
+__all__ = ["Processes", "measure_callers"]
 
 _CALLERS = (
     ("1 thread", "blocking.KeyValueClient", "etcd3", 1, 1),
@@ -29,43 +29,29 @@ _CALLERS = (
 """The name of each row, our client, that of etcd, the number of processes, and the calls at a time in each."""
 
 
-class _Program:
-    """Processes in each of which a client is connected to a cluster's leader.
+class Processes:
+    """Processes that make calls on request, as :mod:`._client_load` does."""
 
-    :param client: its name in :mod:`._client_load`.
-    """
-
-    def __init__(self, client: str, server: str, cluster: HttpCluster, processes: int = 1) -> None:
-        self.names = {"client": client, "cluster": server}
-        self._cluster = cluster
-        python = sys.executable
-        if client in ("aetcd", "etcd3"):
-            python = install(client)
-            code = f"from importlib.metadata import version; print(version({client!r}))"
-            self.names["client"] += " " + subprocess.check_output([python, "-c", code], text=True).strip()
-        host, port = cluster.address(cluster.leader())
-        command = [python, "-m", "tests.programs.bench._client_load", client, host, str(port)]
+    def __init__(self, command: list[str], processes: int, directory: str) -> None:
         self._processes = [
-            subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+            subprocess.Popen(command, cwd=directory, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             for _ in range(processes)
         ]
 
     def measure(self, kind: str, count: int, seconds: float) -> dict[str, float]:
-        """Return the figures of one measurement."""
-        leader = self._cluster.leader()
-        self._call(kind, count, seconds / 10)  # so that connections and sessions exist
-        meter = Meter(self._cluster)
-        figures = self._call(kind, count, seconds)
-        return figures | meter.per_request(leader, figures["count"])
+        """Return the figures of one measurement, after a warm-up."""
+        self.call(kind, count, seconds / 10)  # so that connections and sessions exist
+        return self.call(kind, count, seconds)
 
-    def _call(self, kind: str, count: int, seconds: float) -> dict[str, float]:
+    def call(self, kind: str, count: int, seconds: float) -> dict[str, float]:
+        """Let each process make ``count`` calls at a time, and return the figures of all."""
         for process in self._processes:
             print(json.dumps([kind, count, seconds]), file=process.stdin, flush=True)
         found = []
         for process in self._processes:
             assert process.stdout is not None
             if not (line := process.stdout.readline()):
-                raise ConnectionError(f"a {kind} of {self.names['client']} at {self.names['cluster']} has failed")
+                raise ConnectionError(f"a {kind} of {process.args!r} has failed")
             found.append(json.loads(line))
         latencies = [latency for each in found for latency in each["latencies"]]
         client_us = 1e6 * sum(each["cpu"] for each in found) / len(latencies)
@@ -77,6 +63,24 @@ class _Program:
             for process in self._processes:
                 stack.callback(process.kill)
                 stack.callback(process.communicate, timeout=20)
+
+
+class _Program(Processes):
+    """Processes in each of which a client is connected to a cluster's leader.
+
+    :param client: its name in :mod:`._client_load`.
+    """
+
+    def __init__(self, client: str, server: str, cluster: HttpCluster, processes: int = 1) -> None:
+        self.names = {"client": client, "cluster": server}
+        python = sys.executable
+        if client in ("aetcd", "etcd3"):
+            python = install(client)
+            code = f"from importlib.metadata import version; print(version({client!r}))"
+            self.names["client"] += " " + subprocess.check_output([python, "-c", code], text=True).strip()
+        host, port = cluster.address(cluster.leader())
+        command = [python, "-m", "tests.programs.bench._client_load", client, host, str(port)]
+        super().__init__(command, processes, str(ROOT))
 
 
 def measure_callers(directory: str, rounds: int, seconds: float) -> Iterator[Row]:

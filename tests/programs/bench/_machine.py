@@ -32,8 +32,9 @@ def describe(directory: str) -> dict[str, str]:
     versions = [f"zlayer-consensus {VERSION}", python]
     if not Etcd.missing():
         versions.append(f"etcd {Etcd.version()}")
-    with suppress(PackageNotFoundError):
-        versions.append(f"PySyncObj {version('pysyncobj')}")
+    for library in ("PySyncObj", "asyncpg"):
+        with suppress(PackageNotFoundError):
+            versions.append(f"{library} {version(library)}")
     system = f"Linux {platform.release().partition('-')[0]}"
     return {
         "machine": f"{os.cpu_count()} cores ({_processor()}), {memory:.0f} GiB of memory, {system}",

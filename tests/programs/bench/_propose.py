@@ -19,7 +19,7 @@ from ._measure import OURS, Meter, Row, measure_in_rounds
 
 __all__ = ["OUTSTANDING", "Embedded", "measure_outstanding", "measure_proposals", "missing_pysyncobj"]
 
-OUTSTANDING: Final = (1, 16, 64, 256, 1000)
+OUTSTANDING: Final = (1, 16, 256, 1000, 4000)
 
 
 class Embedded(ZLayer):

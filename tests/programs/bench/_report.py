@@ -18,6 +18,7 @@ from tests import ROOT
 
 from ._chart import Panel, draw, thousands
 from ._measure import OURS, Row
+from ._payments import CALLERS, WORKERS
 
 __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
@@ -56,6 +57,16 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "payments": (
+        Column("call", "call"),
+        _CLUSTER,
+        Column("with", "way", 15),
+        *(Column(f"{count} at a time", f"per_second_{count}") for count in CALLERS),
+        Column(f"{WORKERS} processes", "per_second_workers"),
+        Column("single call, 50 % (ms)", "p50_ms_1"),
+        Column("99 % (ms)", "p99_ms_1"),
+        Column("steal (%)", "steal_percent"),
+    ),
     "callers": (
         Column("callers", "callers", 20),
         Column("put", "put_share", 4),

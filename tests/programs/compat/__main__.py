@@ -21,6 +21,7 @@ from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 
+from tests.programs.bench import _postgresql
 from tests.programs.bench._clusters import Etcd, HttpCluster, ZLayer
 
 from . import _control_plane, _etcdctl, _kubernetes, _page, _patroni
@@ -65,7 +66,7 @@ ALONE: dict[str, Part] = {
 PARTS = [*SUITES, *TOGETHER, *ALONE]
 WITH_KUBERNETES = {"kubernetes", "kubernetes-restart", "kubernetes-large", "etcd-page"}
 NEEDS = {
-    _patroni.missing: {"patroni", "postgresql-page"},
+    _postgresql.missing: {"patroni", "postgresql-page"},
     _patroni.sandbox_missing: {"patroni", "postgresql-page", "etcd-page"},
     _etcdctl.missing: {*GRPC_SUITES, "etcdctl", "etcdctl-perf", "etcd-page"},
     _control_plane.missing: WITH_KUBERNETES,

@@ -22,6 +22,7 @@ from pathlib import Path
 from tests import DOCS
 from tests.kits.system import free_ports
 from tests.programs.bench._clusters import HOST, HttpCluster, request_json, wait_for
+from tests.programs.bench._postgresql import program
 
 from ._environment import ENVIRONMENT, PYTHON, TIMEOUT, Failed, until
 
@@ -35,18 +36,6 @@ SANDBOX = [
 ]
 """Runs a member as if on its own machine: all its processes end with the first one, and it is never root, which
 PostgreSQL refuses."""
-
-
-def _program(name: str) -> Path | None:
-    """Return one of PostgreSQL's programs. Debian keeps them out of PATH."""
-    servers = sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
-    initdb = servers[-1] if servers else shutil.which("initdb")
-    return Path(initdb).resolve().with_name(name) if initdb else None
-
-
-def missing() -> str:
-    """Return what this machine lacks, or an empty string."""
-    return "" if _program("postgres") else "PostgreSQL is not installed; on Debian and Ubuntu: apt install postgresql"
 
 
 def sandbox_missing() -> str:
@@ -74,7 +63,7 @@ class Member:
             "postgresql": {
                 "listen": f"{HOST}:{self._port}",
                 "connect_address": f"{HOST}:{self._port}",
-                "bin_dir": str(_program("postgres")).removesuffix("/postgres"),
+                "bin_dir": str(program("postgres")).removesuffix("/postgres"),
                 "data_dir": str(directory / "data"),
                 "pgpass": str(directory / "pgpass"),
                 "authentication": {user: {"password": PASSWORD} for user in ("superuser", "replication")},
@@ -126,7 +115,7 @@ class Member:
     def sql(self, statement: str) -> list[str] | None:
         """Return the rows of a statement, or None if it has failed or its outcome is unknown."""
         server = f"postgresql://postgres:{PASSWORD}@{HOST}:{self._port}/postgres"
-        command = [str(_program("psql")), "--no-psqlrc", "--no-align", "--tuples-only", "--command", statement, server]
+        command = [str(program("psql")), "--no-psqlrc", "--no-align", "--tuples-only", "--command", statement, server]
         try:
             done = subprocess.run(command, capture_output=True, text=True, timeout=20, check=True)
         except subprocess.SubprocessError:
