@@ -12,15 +12,16 @@ from ._measure import OURS, Row
 
 __all__ = ["measure_overload"]
 
-_SLOW_SECONDS: Final = 0.05
 _OVERLOADS: Final = (
-    ("commands", "leader", 10),
-    ("commands", "follower", 10),
-    ("commands", "follower", 1.5),
-    ("queries", "leader", 10),
-    ("queries", "follower", 2.5),
+    ("leader", 200, "commands", 50, 1),
+    ("follower", 200, "commands", 50, 1),
+    ("leader", 200, "queries", 50, 1),
+    ("follower", 50, "queries", 50, 1),
+    # The leader can run a whole batch of these within their timeout, so a queue could grow at the follower, where the
+    # leader does not see it. That takes half a minute to show.
+    ("follower", 75, "commands", 20, 3),
 )
-"""The calls, where they are made, and how many times as many as can run."""
+"""Where calls are made, how many in a second, their kind, the milliseconds of each, and a factor for the duration."""
 
 
 def measure_overload(directory: str, seconds: float, against: str | None = None) -> Iterator[Row]:
@@ -29,9 +30,8 @@ def measure_overload(directory: str, seconds: float, against: str | None = None)
         with Checkout(f"{directory}/{number}", source, f"{__package__}._slow_calls:application") as cluster:
             cluster.wait_ready()
             name = f"version {cluster.status(0)['version']}" if number else OURS
-            for calls, at, factor in _OVERLOADS:
+            for at, rate, calls, cost_ms, factor in _OVERLOADS:
                 address = cluster.address((cluster.leader() + (at == "follower")) % 3)
-                rate = round(factor / _SLOW_SECONDS)
-                load = ["work" if calls == "commands" else "look", _SLOW_SECONDS, rate, seconds]
-                outcomes = request_json(address, "/app", load, timeout=seconds + 60)
-                yield {"at": f"{at}, {rate} {calls} a second", "cluster": name, **outcomes}
+                load = ["work" if calls == "commands" else "look", cost_ms / 1000, rate, factor * seconds]
+                outcomes = request_json(address, "/app", load, timeout=factor * seconds + 60)
+                yield {"at": f"{at}, {rate} {calls} of {cost_ms} ms a second", "cluster": name, **outcomes}
