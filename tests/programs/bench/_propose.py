@@ -118,7 +118,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
         if not missing_pysyncobj():
             clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
         for count in OUTSTANDING:
-            measure = partial(measure_outstanding, outstanding=count, seconds=seconds)
+            measure = partial(measure_outstanding, outstanding=count, seconds=seconds, may_fail=True)
             for row in measure_in_rounds(clusters, rounds, measure):
                 yield {"outstanding": count, **row}
 

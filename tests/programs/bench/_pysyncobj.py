@@ -33,6 +33,7 @@ def main(journal: str, address: str, *others: str) -> None:
             return self.count
 
     total = Total()
+    errors: list[int] = []
 
     def respond(response: Any) -> None:
         print(json.dumps(response), flush=True)
@@ -40,15 +41,18 @@ def main(journal: str, address: str, *others: str) -> None:
     def propose(applied: Any) -> None:
         def callback(_result: Any, error: int) -> None:
             if error:
-                respond(f"a command failed: {error}")
-            applied()
+                errors.append(error)
+                propose(applied)
+            else:
+                applied()
 
         total.add(COMMAND, callback=callback)
 
     for line in sys.stdin:
         if request := json.loads(line):
             count, seconds = request
-            Outstanding(propose, count, seconds, respond)
+            errors.clear()
+            Outstanding(propose, count, seconds, lambda summary: respond(summary | {"failed": len(errors)}))
         else:
             respond(total.isReady() and total._isLeader())
 

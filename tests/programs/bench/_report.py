@@ -101,7 +101,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("bytes as JSON", "json_bytes"),
         Column("saved (%)", "saved_percent"),
     ),
-    "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES),
+    "proposals": (Column("outstanding", "outstanding"), _CLUSTER, *_LATENCIES, Column("repeated", "failed")),
     "indexes": (
         Column("items", "items"),
         Column("write (ms)", "write_ms"),
