@@ -12,6 +12,7 @@ import pydantic
 import pytest
 from annotated_types import Interval, Timezone
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
+from pydantic.json_schema import Examples, SkipJsonSchema
 
 import zlayer_consensus as zc
 from zlayer_consensus.errors import ConversionError
@@ -158,6 +159,20 @@ class Tree(Generic[T]):
 def test_constraint_in_a_class_that_validates_nothing_is_refused(kind: Any, name: str) -> None:
     with pytest.raises(TypeError, match=f"nothing validates {name}; make .* a BaseModel"):
         zc.Application(taking(kind))
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        Tree[Annotated[int, pydantic.WithJsonSchema({})]],
+        Tree[Annotated[int, Examples([1])]],
+        Tree[SkipJsonSchema[int]],
+        Tree[pydantic.SerializeAsAny[int]],
+    ],
+)
+def test_note_for_a_schema_or_a_serializer_in_a_plain_class_is_accepted(kind: Any) -> None:
+    app = taking(kind)
+    assert from_json(app, {"children": [], "leaf": 1}) == app.put(Tree([], 1))
 
 
 def test_constraint_in_a_class_of_pydantic_is_left_to_that_also_inside_a_plain_class() -> None:

@@ -14,7 +14,10 @@ from ..models import is_field_info, type_of_values, validator_of
 from ..plain import Problem, real
 from ._declared import is_class_type, types_of_arguments, unalias
 
-_NOT_CONSTRAINTS: Final = ("Doc", "DocInfo", "Unit", "Discriminator", "Tag", "PlainSerializer", "WrapSerializer")
+_NOT_CONSTRAINTS: Final = (
+    *("Doc", "DocInfo", "Unit", "Discriminator", "Tag"),
+    *("PlainSerializer", "WrapSerializer", "SerializeAsAny", "WithJsonSchema", "SkipJsonSchema", "Examples"),
+)
 _LIMITS_OF_MSGSPEC: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 
