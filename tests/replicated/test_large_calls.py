@@ -79,6 +79,14 @@ class Basket(zc.Replicated):
     def make(self) -> Item:
         return Item()
 
+    @zc.command
+    def block(self, items: list[Item]) -> None:
+        spend(inf, can_be_interrupted=False)
+
+    @zc.query
+    def count_lines(self, items: list[Line]) -> int:
+        return len(items)
+
     @zc.query
     def hang(self) -> None:
         spend(inf)
@@ -180,6 +188,14 @@ class ConversionTests(LargeCallCase):
         self.assertRaises(zc.CallFailed, self.cluster.result, hanging)
         self.assertEqual([len(cbor2.loads(self.cluster.result(each))) for each in queries], [10, MANY])
 
+    def test_query_that_was_decoded_in_the_event_loop_also_waits_without_its_arguments(self) -> None:
+        hanging = self.node.query(Basket.hang(), timeout=60)
+        self.cluster.run(0.1)
+        query = self.calls.query(ANYBODY, encoded("count_lines", [{"amount": -7}] * 100), timeout=60)
+        self.assertEqual(sum(type(each) is Line and each.amount == -7 for each in gc.get_objects()), 0)
+        self.assertRaises(zc.CallFailed, self.cluster.result, hanging)
+        self.assertEqual(cbor2.loads(self.cluster.result(query)), 100)
+
     def test_command_waits_for_the_check_of_its_session_without_its_decoded_arguments(self) -> None:
         session, data = self.cluster.result(self.node.register_session()), encoded("add", [{"note": "waits"}] * 10)
         checked: Deferred[float] = Deferred()
@@ -280,6 +296,12 @@ class DecodingTests(LargeCallCase):
         self.assertIn("method_timeout", str(self.assertRaises(InvalidMessage, self.cluster.result, hanging)))
         self.assertRaises(zc.UnknownCall, self.cluster.result, unknown)
         self.assertLess(self.cluster.result(first).index, self.cluster.result(last).index)
+
+    def test_calls_of_a_method_that_hangs_fail_as_they_do_without_a_check(self) -> None:
+        self.serve(check_command=lambda _state, _call, _quota: None)
+        for text in ("more than method_timeout", "still running"):
+            proposing = self.node.propose(Basket.block([]), timeout=60)
+            self.assertIn(text, str(self.assertRaises(zc.CallFailed, self.cluster.result, proposing)))
 
     def submit(self, method: str, item: dict[str, Any]) -> Deferred[Any]:
         """Propose a call that this node has not decoded, like one from a follower."""

@@ -173,7 +173,8 @@ class Evaluator(Part):
         def steps() -> Iterator[None]:
             end, room = self._clock.seconds() + SLICE_SECONDS, DECODED_PER_TURN
             for proposal, payload in payloads.items():
-                job.method, room = method_in(payload), room - len(payload)
+                # If the method itself hangs, its calls have to fail in a batch, where a probation counts them.
+                job.method, room = f"a constructor for {method_in(payload)}", room - len(payload)
                 decoded[proposal] = time_limit_error(self._config.method_timeout, "")  # it stays if decoding hangs
                 call = still_running_error() if job.method in hanging else self._decode(payload)
                 yield

@@ -112,7 +112,8 @@ class ApplicationCalls:
         try:
             need(client, Right.READ, "send queries")
             if not self._is_slow(data):
-                return self._node.serving.query_encoded(decode(), timeout, stale)
+                query = decode() if len(data) <= _SHORT_BYTES else self._types.kept_encoded(decode(), data)
+                return self._node.serving.query_encoded(query, timeout, stale)
             converting = self._node.serving.convert(decode, len(data), timeout)
         except BaseException:  # code of the application may raise anything
             converting = fail()
