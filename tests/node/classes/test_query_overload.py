@@ -93,6 +93,17 @@ class FieldsTests(ClassTestCase):
         self.failureResultOf(stopped, zc.NodeStopped)
         self.assertNotIn(0, RUNS)
 
+    def test_read_index_starts_its_queries_in_the_same_turn_and_only_in_an_idle_thread(self) -> None:
+        seen: list[int] = []
+        self.ask(1, 0)  # a database opens its connection
+        self.cluster.run(0.1)
+        RUNS.clear()
+        for _ in range(self.threads + 1):
+            self.ask(1, 1)
+            self.cluster.clock.callLater(0, lambda: seen.append(len(RUNS)))
+            self.cluster.run(0.1)
+        self.assertEqual((seen[0], len(RUNS)), (1, self.threads))
+
     def test_number_of_waiting_queries_is_limited(self) -> None:
         self.node = self.start(self.kind, 1, _max_pending_reads=5)
         self.ask(self.threads, 1)

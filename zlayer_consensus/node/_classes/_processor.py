@@ -142,6 +142,12 @@ class EvaluatingProcessor(CommandProcessor):
             raise (plain if call.encoded else self._types.own_refusal(plain)) from error
         return result
 
+    def start_queries(self) -> None:
+        """Pass them to a thread, unless they would hold up committed entries."""
+        self._threaded.start_now()
+        if self._state.index >= self._core.commit_index:
+            self._pausing.start_now()
+
     def report_writes(self, written: set[int] | None) -> bool:
         """Have the machine do so."""
         self._machine.report_writes(written)

@@ -94,7 +94,7 @@ class _QueryBacklog(Backlog[_Asked]):
 
     def measure(self, batch: list[_Asked], answers: list[_Answer], counts: MethodCounts) -> None:
         """Note the time of the queries that have an answer, for the estimates and for the status."""
-        seconds = defaultdict[str, list[float]](list)
+        seconds: defaultdict[str, list[float]] = defaultdict(list)
         for asked, answer in zip(batch, answers, strict=False):
             seconds[asked.method].append(answer.seconds)
         for method, times in seconds.items():
@@ -158,7 +158,15 @@ class PausingQueries(Part):
             self._timer.start(0)
         return asked
 
+    def start_now(self) -> None:
+        """Start the batch that would start in the next turn of the event loop."""
+        if self._backlog.queue:
+            self._timer.cancel()
+            self._start()
+
     def _start(self) -> None:
+        if self._running:  # their end starts the next batch
+            return
         if pause := self._runner.pause():
             self._timer.start(pause)
             return
@@ -171,7 +179,8 @@ class PausingQueries(Part):
                 self._running.append(asked)
                 room -= 1
         if self._running:
-            job, answers = Job(), list[_Answer]()
+            job = Job()
+            answers: list[_Answer] = []
             steps = self._steps(job, self._running, answers, self._runner.hanging_methods())
             ended = partial(self._ended, answers, self._pauses.pause())
             self._runner.start(job, steps, ended, ended)
@@ -315,6 +324,12 @@ class ThreadedQueries(Part):
         if len(self._batches) < QUERY_THREADS:
             self._timer.start_by(asked.submitted_at)
         return asked.addErrback(self._interrupt, asked)
+
+    def start_now(self) -> None:
+        """Start the batches that would start in the next turn of the event loop."""
+        if self._backlog.queue:
+            self._timer.cancel()
+            self._distribute()
 
     def _running(self) -> list[_Asked]:
         return [asked for batch in self._batches for asked in batch.queries]

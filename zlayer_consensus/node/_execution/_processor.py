@@ -151,6 +151,9 @@ class CommandProcessor(Part, ABC):
         """Remove and return the proposals that were not passed on. None of them has done anything."""
         return ()
 
+    def start_queries(self) -> None:
+        """Note that all queries of a read index have been asked, so they need not wait a turn for further ones."""
+
     def report_writes(self, written: set[int] | None) -> bool:
         """Add the parts of the state that each write changes to a set, as soon as it is visible. None ends that.
 

@@ -181,6 +181,7 @@ class ReadQueue(Part):
                 read.errback(Failure())  # the caller's own function, and so the caller's own exception
             else:
                 read.callback(value)
+        self._processor.start_queries()
 
     def _without_held(self, batch: list[Read]) -> list[Read]:
         """Return the reads that can be executed. The others fail if this member is unfit, and otherwise wait."""
