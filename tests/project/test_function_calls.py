@@ -40,16 +40,16 @@ BUDGETS = {
     ("get", 256): 224,
     ("command", 1): 1490,
     ("command", 256): 261,
-    ("query", 1): 614,
-    ("query", 256): 116,
+    ("query", 1): 609,
+    ("query", 256): 103,
     ("payment on fields", 1): 1997,
     ("payment on fields", 256): 511,
     ("payment on SQLite", 1): 2163,
     ("payment on SQLite", 256): 594,
-    ("lookup on fields", 1): 1006,
-    ("lookup on fields", 256): 319,
-    ("lookup on SQLite", 1): 1005,
-    ("lookup on SQLite", 256): 358,
+    ("lookup on fields", 1): 966,
+    ("lookup on fields", 256): 280,
+    ("lookup on SQLite", 1): 982,
+    ("lookup on SQLite", 256): 267,
 }
 ACCOUNTS = 1024
 """Each call has another account, so that it finds nothing in a cache."""
