@@ -104,7 +104,7 @@ def test_results_items_and_keys_are_converted_alike_on_both_paths(kind: Any, mon
 
 
 def test_calls_are_converted_alike_on_both_paths(monkeypatch: pytest.MonkeyPatch) -> None:
-    codec = definition_of(Derived).types.client_command_codec
+    codec: Any = definition_of(Derived).types.client_command_codec
 
     def convert(value: Any) -> object:
         calls: list[Any] = [value, Base.put(value), Base.put("a", value), Derived.put(1, items=value)]

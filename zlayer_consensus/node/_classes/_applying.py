@@ -237,8 +237,8 @@ class ChangeApplier(Part):
             self._counts.applied(method_in(call), error, entry.index)
             if self._subscribers:
                 error = self._types.own_refusal(error) if isinstance(error, DomainError) else error
-                known = decoded.pop(0) if decoded else self._machine.decode_logged(call, result)
-                applied = CommandApplied(entry.index, *known, error)
+                call_and_result = decoded.pop(0) if decoded else self._machine.decode_logged(call, result)
+                applied = CommandApplied(entry.index, *call_and_result, error)
                 published.append(TimerFired(entry.index, [applied]) if kind == EvaluatedKind.TIMER else applied)
         return SharedReplies([each[3] for each in calls]) if len(calls) > 1 else KeptReply(evaluated.outcome), published
 

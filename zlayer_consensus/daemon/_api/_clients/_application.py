@@ -68,7 +68,7 @@ class ApplicationCalls:
             converting = self._node.serving.convert(partial(self._encode_again, data), len(data), timeout)
         except BaseException:  # code of the application may raise anything
             converting = fail()
-        converting.addErrback(self._redirect, data, is_query=False)
+        _ = converting.addErrback(self._redirect, data, is_query=False)
         return converting.addCallback(self._propose, client, session, sequence, end, forward)
 
     def _encode_again(self, data: bytes) -> EncodedCommand:
@@ -117,9 +117,9 @@ class ApplicationCalls:
             converting = self._node.serving.convert(decode, len(data), timeout)
         except BaseException:  # code of the application may raise anything
             converting = fail()
-        converting.addErrback(self._redirect, data, is_query=True)
+        _ = converting.addErrback(self._redirect, data, is_query=True)
         if len(data) > _SHORT_BYTES:
-            converting.addCallback(self._types.kept_encoded, data)
+            _ = converting.addCallback(self._types.kept_encoded, data)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
     def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> Deferred[LiveResult]:
