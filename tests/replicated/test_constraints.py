@@ -2,11 +2,13 @@
 
 import copy
 import json
+import re
 import sys
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, Self, TypeVar
 
+import attrs
 import msgspec
 import pydantic
 import pytest
@@ -148,17 +150,31 @@ class Tree(Generic[T]):
     leaf: T
 
 
+@attrs.define
+class Refund:
+    cents = attrs.field(type=PositiveInt)
+
+
 @pytest.mark.parametrize(
-    ("kind", "name"),
+    ("kind", "make", "path"),
     [
-        (Payment, "Payment.cents"),
-        (list[Tree[Payment]] | None, "Payment.cents"),
-        (Tree[Annotated[int, msgspec.Meta(gt=0)]], "Tree.leaf"),
+        (Payment, Payment, ".cents"),
+        (Refund, Refund, ".cents"),
+        (dict[str, Payment], lambda cents: {"a": Payment(cents)}, "['a'].cents"),
+        (list[Tree[Payment]] | None, lambda cents: [Tree([], Payment(cents))], "[0].leaf.cents"),
+        (Tree[Annotated[int, msgspec.Meta(gt=0)]], lambda leaf: Tree([Tree([], leaf)], 1), ".children[0].leaf"),
     ],
 )
-def test_constraint_in_a_class_that_validates_nothing_is_refused(kind: Any, name: str) -> None:
-    with pytest.raises(TypeError, match=f"nothing validates {name}; make .* a BaseModel"):
-        zc.Application(taking(kind))
+def test_constraint_in_a_class_that_validates_nothing_is_enforced(kind: Any, make: Any, path: str) -> None:
+    put = taking(kind).put
+    put(make(5))
+    with pytest.raises(ConversionError, match=re.escape(path)):
+        put(make(-5))
+
+
+def test_generic_class_with_and_without_a_constraint_in_one_parameter_is_refused() -> None:
+    with pytest.raises(TypeError, match="Tree has constraints, and occurs with different type arguments"):
+        zc.Application(taking(tuple[Tree[int], Tree[PositiveInt]]))
 
 
 @pytest.mark.parametrize(

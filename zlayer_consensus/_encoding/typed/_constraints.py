@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import partial
 from types import UnionType
-from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Final, Literal, TypeAlias, Union, get_args, get_origin
 
 import msgspec
 
 from ..models import is_field_info, type_of_values, validator_of
-from ..plain import Problem, real
+from ..plain import MAX_DEPTH, Problem, real, shown
 from ._declared import is_class_type, types_of_arguments, unalias
 
 _NOT_CONSTRAINTS: Final = (
@@ -20,14 +21,32 @@ _NOT_CONSTRAINTS: Final = (
 )
 _LIMITS_OF_MSGSPEC: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
+_Enforce: TypeAlias = Callable[[Any], Any]
+_Classes: TypeAlias = dict[type, dict[str, _Enforce | None]]
 
-def constraint_of(kind: Any) -> Callable[[Any], Any] | None:
+
+def constraint_of(kind: Any) -> _Enforce | None:
     """Return a function that returns a value as validators leave it, or raises ``Problem``; None if none is needed.
 
     :raises TypeError: if the annotation has a constraint that cannot be enforced.
     """
+    classes: _Classes = {}
+    _reduced(kind, [], partial(_collect_fields, classes, []))
+    outer = _outer_constraint(kind)
+    if not any(any(fields.values()) for fields in classes.values()):
+        return outer
+
+    def enforce(value: Any) -> Any:
+        _check_fields(value, classes)
+        return value if outer is None else outer(value)
+
+    return enforce
+
+
+def _outer_constraint(kind: Any) -> _Enforce | None:
+    """Like :func:`constraint_of`, without the fields of classes."""
     found: list[object] = []
-    for_msgspec = _reduced(kind, found, partial(_checked_type, seen=[]))
+    for_msgspec = _reduced(kind, found, lambda each: type_of_values(get_origin(each) or each))
     if not found:
         return None
     is_for_msgspec = [isinstance(each, msgspec.Meta) for each in found]
@@ -49,19 +68,39 @@ def constraint_of(kind: Any) -> Callable[[Any], Any] | None:
     return enforce
 
 
-def _checked_type(kind: Any, seen: list[object]) -> Any:
-    """Return the type of a class's values. Refuse constraints on its fields, unless pydantic enforces them."""
+def _collect_fields(classes: _Classes, seen: list[object], kind: Any) -> Any:
+    """Add the constraints of a class's fields, and of the classes in these, unless pydantic enforces them."""
     origin = get_origin(kind) or kind
     if is_class_type(origin) and not hasattr(origin, "__pydantic_fields__") and kind not in seen:
         seen.append(kind)
         with suppress(NameError):  # the codec reports that
-            for name, hint in types_of_arguments(kind).items():
-                found: list[object] = []
-                _reduced(hint, found, partial(_checked_type, seen=seen))
-                if found:
-                    cure = "make that class a BaseModel of pydantic, or remove the constraint"
-                    raise TypeError(f"nothing validates {origin.__name__}.{name}; {cure}")
-    return type_of_values(origin)
+            hints = types_of_arguments(kind)
+            fields = {name: _outer_constraint(hint) for name, hint in hints.items()}
+            if classes.setdefault(origin, fields) != fields:  # an instance does not show which of them it is
+                raise TypeError(f"{origin.__name__} has constraints, and occurs with different type arguments")
+            for hint in hints.values():
+                _reduced(hint, [], partial(_collect_fields, classes, seen))
+    return kind
+
+
+def _check_fields(value: Any, classes: _Classes, depth: int = 0) -> None:
+    """Check the instances of those classes within a value. They may be immutable, so nothing is converted."""
+    if depth > MAX_DEPTH:
+        raise Problem("it is nested too deeply, or contains itself")
+    parts: Iterable[tuple[str, Any, _Enforce | None]] = ()
+    if (fields := classes.get(type(value))) is not None:
+        parts = ((f".{name}", getattr(value, name), enforce) for name, enforce in fields.items())
+    elif isinstance(value := real(value), Mapping):
+        parts = ((f"[{shown(item[0])}]", each, None) for item in value.items() for each in item)
+    elif isinstance(value, list | tuple | set | frozenset | deque):
+        parts = ((f"[{position}]", each, None) for position, each in enumerate(value))
+    for step, part, enforce in parts:
+        try:
+            if enforce is not None:
+                enforce(part)
+            _check_fields(part, classes, depth + 1)
+        except Problem as problem:
+            raise problem.inside(step) from None
 
 
 def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) -> Any:
