@@ -10,6 +10,7 @@ from functools import lru_cache, partial
 from itertools import islice, pairwise
 from secrets import token_hex
 from typing import Any, Final, TypeVar
+from weakref import ref
 
 import apsw
 
@@ -311,6 +312,11 @@ class Reader(Connection):
 class ThreadReader(Reader):
     """A reader for one job at a time, in a thread. It fetches rows as they are needed."""
 
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self._results: set[object] = set()
+        """Weak references to the rows that still exist."""
+
     def lend(self, read: Callable[[Database], T]) -> T:
         """Call a function of the application with the database."""
         db = Handle(self, self._execute_for)
@@ -324,22 +330,30 @@ class ThreadReader(Reader):
         return self.execute(sql, parameters)
 
     def may_be_shared(self) -> bool:
-        """Return whether another query may use the transaction. An error that a query has caught can have ended it."""
+        """Return whether another query may use the transaction. An error that a query has caught can have ended it.
+
+        No rows may be left. If the garbage collector frees them in the event loop, APSW can block the loop until the
+        statement of the next query has ended.
+        """
         with self._in_use:
-            return not self.is_interrupted and self._take is None and self.raw.in_transaction
+            return not self.is_interrupted and self._take is None and not self._results and self.raw.in_transaction
 
     def end(self) -> bool:
         """End the transaction; return whether another job may follow. Unread rows that were kept prevent that."""
         with self._in_use, suppress(sqlite3.Error):
             if not self.is_interrupted:
                 self._restrict(None)
+                self._results = set()
                 self.run("ROLLBACK")
                 return self.raw.txn_state() == apsw.SQLITE_TXN_NONE
         return False
 
     def _start(self, sql: str, parameters: Parameters) -> tuple[Iterable[Any], Callable[[], list[str]]]:
         with self._in_use:
-            return super()._start(sql, parameters)
+            rows, columns = super()._start(sql, parameters)
+        if rows != ():
+            self._results.add(ref(rows, self._results.discard))
+        return rows, columns
 
     def _columns_of(self, sql: str, parameters: Parameters) -> list[str]:
         with self._in_use:

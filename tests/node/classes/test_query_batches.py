@@ -84,6 +84,11 @@ class BatchTests(ClassTestCase):
         DURING.update({0: lambda connection: connection.run("ROLLBACK"), 1: lambda each: each._restrict(list)})
         self.assertEqual((self.outcomes(self.ask(0, 1, 2)), len(self.transactions)), ([0, 1, 2], 3))
 
+    def test_connection_serves_no_further_query_while_its_unread_rows_exist(self) -> None:
+        kept: list[object] = []
+        DURING[1] = lambda connection: kept.append(connection.execute("SELECT name FROM sqlite_master"))
+        self.assertEqual((self.outcomes(self.ask(0, 1, 2, 3)), len(set(self.transactions))), ([0, 1, 2, 3], 2))
+
     def test_query_does_not_join_a_transaction_that_has_begun(self) -> None:
         early = self.ask_held(0, 1)
         self.node.machine._writer.run("INSERT INTO t VALUES (1)")
