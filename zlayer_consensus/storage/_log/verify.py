@@ -77,7 +77,7 @@ def next_written(files: IFileSystem, path: str, start: int, size: int) -> int | 
     """Return the offset of the first sector from ``start`` on that is not all zeros, or None."""
     for at in range(start, size, _CHUNK_BYTES):
         chunk = files.read(path, at, min(_CHUNK_BYTES, size - at))
-        unused = len(chunk) - len(chunk.lstrip(b"\0"))
-        if unused < len(chunk):
+        if chunk != bytes(len(chunk)):  # this is much faster than stripping
+            unused = len(chunk) - len(chunk.lstrip(b"\0"))
             return at + unused // SECTOR * SECTOR
     return None
