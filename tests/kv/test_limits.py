@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import cbor2
+import pytest
 from h2.settings import SettingCodes
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
@@ -235,6 +236,7 @@ class EtcdLimits(Limits):
         """Open a watch for :data:`KEY`, and do not read its events."""
         raise NotImplementedError
 
+    @pytest.mark.slow
     def test_unread_lists_of_leases_stay_within_the_limit_for_memory(self) -> None:
         ids = range(1 << 60, (1 << 60) + 20_000)
         self.patch(self.node.machine.store.leases, "ids", list(ids).copy)

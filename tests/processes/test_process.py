@@ -93,6 +93,7 @@ class ProcessTests(SynchronousTestCase):
         with node.output.open("w") as output, node.errors.open("w") as errors:
             return subprocess.Popen(command, cwd=node.directory, env=child_environment(), stdout=output, stderr=errors)
 
+    @pytest.mark.slow
     def test_twist_runs_the_node_with_the_log_and_the_exit_codes_of_twistd(self) -> None:
         node = self.node()
         with socket.create_server(("127.0.0.1", node.client)), self.twist(node) as process:
@@ -144,6 +145,7 @@ class ProcessTests(SynchronousTestCase):
                 reply = node.exchange(node.peer, b"GET %s/raft/vote HTTP/1.1\r\nHost: x\r\n\r\n" % form)
                 self.assertTrue(reply.startswith(b"HTTP/1.1 405 "), reply)
 
+    @pytest.mark.slow
     def test_node_reuses_unix_socket_after_crash_with_same_process_id(self) -> None:
         """In a container a restarted node has the same process id, so a lock file with that id proves nothing."""
         node = self.node()

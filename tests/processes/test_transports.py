@@ -6,6 +6,7 @@ import time
 from operator import sub
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.kits.real_nodes.local_cluster import LocalCluster
@@ -15,6 +16,7 @@ VALUE = bytes(500_000)
 
 
 class TransportTests(ProcessesTestCase):
+    @pytest.mark.slow
     async def test_members_with_different_transports_replicate_and_report_their_traffic_in_metrics(self) -> None:
         """During a rolling change, some members use HTTP and others streams. Any of them must be able to lead."""
         cluster, transports = self.new_cluster(), {1: "http", 2: "http", 3: "stream"}

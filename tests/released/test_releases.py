@@ -19,6 +19,7 @@ from typing import Any
 
 import cbor2
 import msgspec
+import pytest
 
 from tests.kits.cli import CliTestCase
 from tests.kits.real_nodes.served_node import served
@@ -215,6 +216,7 @@ class TakenOverDataTests(RestoringTestCase):
         for case in cases:
             yield case.name.partition("-")[0], unpack(case, self.root)
 
+    @pytest.mark.slow
     def test_directory_passes_verification_and_serves_its_contents(self) -> None:
         for name, directory in self.directories():
             self.run_program("log", "verify", directory)
@@ -222,6 +224,7 @@ class TakenOverDataTests(RestoringTestCase):
             with served(ALL_CASES[name].application, directory) as address:
                 self.assertEqual(_contents(name, address), ALL_CASES[name].contents, directory)
 
+    @pytest.mark.slow
     def test_backup_of_the_directory_is_restored_with_its_contents(self) -> None:
         for name, directory in self.directories():
             backup = directory.with_name("state.backup")
@@ -244,6 +247,7 @@ class TooOldDataTests(RestoringTestCase):
         lines = [*self.lines("dump", directory), *self.of_kind("snapshot", "stat", directory)]
         return [each for each in lines if each["kind"] != "record"]
 
+    @pytest.mark.slow
     def test_node_refuses_the_data_directory_and_leaves_its_data_unchanged(self) -> None:
         reactor, members = private_reactor(), [InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))]
         for name, case in self.cases():

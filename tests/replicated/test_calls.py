@@ -221,6 +221,7 @@ def test_time_of_a_timer_that_is_no_number_is_a_bug(app: Running) -> None:
         app.cluster.propose(Alarms.set(["a"], "1"))
 
 
+@pytest.mark.slow
 def test_timers_survive_snapshots_and_restarts(app: Running) -> None:
     texts = [f"{number:04}" for number in range(2500)]
     app.cluster.propose(Alarms.set(texts, 100))

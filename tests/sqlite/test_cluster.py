@@ -298,6 +298,7 @@ class ClusterTests(SynchronousTestCase):
     def test_status_names_the_library(self) -> None:
         self.assertIn(f"SQLite {apsw.sqlite_lib_version()} ", self.start(release(), 1).node().metrics().library)
 
+    @pytest.mark.slow
     def test_results_of_queries_are_limited_by_their_size_and_not_by_their_rows(self) -> None:
         cluster = self.start(release(), 1)
         numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT {}) SELECT {} FROM n"

@@ -108,6 +108,7 @@ class RestoreTests(FileTestCase):
         self.assertEqual((fingerprint(self.root).keys(), os.listdir(self.root)), (before.keys(), [self.file.name]))
         self.file.unlink()
 
+    @pytest.mark.slow
     def test_file_is_read_with_its_write_ahead_log_changed_by_commands_and_exported(self) -> None:
         with closing(sqlite3.connect(self.file)) as open_elsewhere:
             open_elsewhere.executescript(f"PRAGMA page_size = 1024; PRAGMA journal_mode = WAL; {SCHEMA.upper()} {ROWS}")
