@@ -8,6 +8,7 @@ from __future__ import annotations
 import csv
 import io
 import json
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import product
 from typing import Any, Final
@@ -19,6 +20,7 @@ from tests import ROOT
 from ._chart import Panel, draw, thousands
 from ._measure import OURS, Row
 from ._payments import CALLERS, WORKERS
+from ._readme import README, with_table
 
 __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
@@ -210,6 +212,10 @@ def write() -> None:
     """Write the tables and charts of the saved results."""
     for name, text in render(load()).items():
         (DIRECTORY / name).write_text(text, encoding="utf-8")
+    try:
+        README.write_text(with_table(README.read_text(encoding="utf-8"), load()), encoding="utf-8")
+    except LookupError as error:  # the benchmark goes on without a peer that is not installed
+        print(f"Left out: {error}", file=sys.stderr)
 
 
 def _short(row: Row) -> Row:

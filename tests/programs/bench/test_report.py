@@ -4,6 +4,7 @@ from xml.etree import ElementTree
 
 from twisted.trial.unittest import SynchronousTestCase
 
+from ._readme import README, with_table
 from ._report import DIRECTORY, load, render
 
 
@@ -12,6 +13,10 @@ class ReportTests(SynchronousTestCase):
         for name, text in render(load()).items():
             found = (DIRECTORY / name).read_text(encoding="utf-8")
             self.assertEqual(found, text, f"{name} is out of date: run python -m tests.programs.bench._report")
+
+    def test_table_in_the_readme_matches_the_saved_results(self) -> None:
+        text = README.read_text(encoding="utf-8")
+        self.assertEqual(text, with_table(text, load()), "run python -m tests.programs.bench._report")
 
     def test_charts_are_well_formed_xml(self) -> None:
         for name, text in render(load()).items():
