@@ -150,7 +150,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.addCleanup(machines.close)
         text, steps, files = PAGES["tutorial"].read_text(encoding="utf-8"), [], dict[str, str]()
         for name, diff, console, indented in re.findall(
-            r"(?:as ``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
+            r"(?:as\s``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
         ):
             block = dedent(indented).strip() + "\n"
             if path := "jobs.py" if diff else name:
