@@ -142,6 +142,7 @@ class Upgrade:
         await wait_for_bursts()
         switch.unlink()
         await self.harness.until(lambda: all(each.read_text().endswith("0") for each in files), "the last bursts")
+        await self.wait_for_clients()  # the entry that drops the last replies can still be on its way
         for each in files:
             each.unlink()
 
