@@ -240,7 +240,7 @@ groups:
           runbook: "Overload (docs/reference/limits.rst)"
 
       - alert: ZconsensusMethodHangs
-        expr: zconsensus_problem{kind="method_hangs"} == 1
+        expr: zconsensus_problem{kind=~"method_hangs|decoding_hangs"} == 1
         labels: { severity: critical }
         annotations:
           summary: "A call of {{ $labels.subject }} hangs at {{ $labels.instance }}, where its other calls fail"

@@ -281,6 +281,17 @@ class DecodingTests(LargeCallCase):
         expected = [(Basket.add([Item(amount)]), [Item(amount)]) for amount in range(5)]
         self.assertEqual([(each.command, each.result) for each in changes], [*expected, (Basket.make(), Item())])
 
+    def test_status_reports_a_constructor_that_hangs_for_a_subscriber(self) -> None:
+        self.serve()
+        self.node.on_state_change(lambda _: None)
+        machine = parts(self.node).applied.machine
+        with patch.object(machine, "decode_logged", side_effect=lambda *_: (spend(20), None)):
+            proposing = self.node.propose(Basket.make(), timeout=60)
+            for seconds, expected in (3, False), (5, True), (20, False):
+                self.cluster.run(seconds)
+                self.assertEqual("decoding_hangs" in [each.kind for each in self.node.metrics().problems], expected)
+        self.assertEqual(self.cluster.result(proposing), Item())
+
     def test_constructors_for_a_check_run_in_a_worker_and_commands_keep_their_order(self) -> None:
         seen: list[int] = []
         self.serve(check_command=lambda _state, call, _quota: seen.append(call.arguments["items"][0].amount))

@@ -34,7 +34,7 @@ from .._processor_parts import ProcessorParts
 from .._state._applied import SLICE_SECONDS
 from ._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, SharedCall, decode_calls, next_checksum
 from ._interfaces import ChangesDiffer, IEvaluatingMachine
-from ._problems import SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
+from ._problems import DECODING_HANGS, SCHEDULE_AHEAD, SCHEDULE_FAILS, TASKS_FAIL, TIMERS_FAIL, VOID_ENTRY
 
 DECODED_PER_TURN: Final = 32 << 10
 """A batch ends when a check or a subscriber needs this many bytes decoded in the event loop."""
@@ -243,6 +243,8 @@ class ChangeApplier(Part):
         return SharedReplies([each[3] for each in calls]) if len(calls) > 1 else KeptReply(evaluated.outcome), published
 
     def _find_problems(self, _status: Status) -> Iterator[Found]:
+        if self.decoder.is_overdue:
+            yield Found(DECODING_HANGS, "has been decoding calls for its subscribers for longer than method_timeout")
         for kind, method, count, error in self._machine.failing_calls():
             calls = f"a {kind}" if count == 1 else f"{count:,} {kind}s"
             # Only the type: the text may have data, which not every client may read.

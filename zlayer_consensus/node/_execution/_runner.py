@@ -57,6 +57,11 @@ class Runner(Part):
         """Whether a job is running that was not revoked."""
         return self._job is not None
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether a job without a limit has been running for longer than ``method_timeout``."""
+        return self.is_busy and self._clock.seconds() > self._deadline
+
     def start(
         self,
         job: Job,
