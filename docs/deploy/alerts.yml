@@ -243,7 +243,7 @@ groups:
         expr: zconsensus_problem{kind=~"method_hangs|decoding_hangs"} == 1
         labels: { severity: critical }
         annotations:
-          summary: "A call of {{ $labels.subject }} hangs at {{ $labels.instance }}, where its other calls fail"
+          summary: "Code of the application hangs at {{ $labels.instance }}: {{ $labels.kind }} {{ $labels.subject }}"
           runbook: "The problems that a node reports (docs/reference/problems.rst)"
 
       - alert: ZconsensusMemberUnfit
