@@ -284,8 +284,12 @@ class DecodingTests(LargeCallCase):
     def test_status_reports_a_constructor_that_hangs_for_a_subscriber(self) -> None:
         self.serve()
         self.node.on_state_change(lambda _: None)
-        machine = parts(self.node).applied.machine
-        with patch.object(machine, "decode_logged", side_effect=lambda *_: (spend(20), None)):
+
+        def decode(call: bytes, result: bytes) -> tuple[bytes, bytes]:
+            spend(20)
+            return call, result
+
+        with patch.object(parts(self.node).applied.machine, "decode_logged", decode):
             proposing = self.node.propose(Basket.make(), timeout=60)
             for seconds, expected in (3, False), (5, True), (20, False):
                 self.cluster.run(seconds)
