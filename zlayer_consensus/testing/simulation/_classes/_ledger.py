@@ -8,6 +8,7 @@ from contextlib import suppress
 from random import Random
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
 from twisted.internet.defer import maybeDeferred
 
 from ...._encoding.method_calls import OWN_PREFIX, method_in
@@ -57,6 +58,7 @@ class Reading(NamedTuple):
     :param last: what was committed when the read ended.
     :param after: so many reads had ended before it began, and it must not see an older state than any of them.
     :param is_current: whether it has to see every acknowledged write.
+    :param at_learner: whether the node was a learner when the read began or ended.
     """
 
     version: Version
@@ -65,6 +67,7 @@ class Reading(NamedTuple):
     last: int
     after: int
     is_current: bool = False
+    at_learner: bool = False
 
 
 def is_timeout(error: BaseException | None) -> bool:
@@ -319,6 +322,8 @@ def _shows(machines: dict[Version, Any], reading: Reading, result: Any) -> bool:
     """Return whether a release that may answer a read in the machines' state gets this result."""
     if (machine := machines.get(reading.version)) is not None:
         own = _release_of(machine)
+        if reading.at_learner and own.resembles:  # it never leads, so it answers if it declares the same as the leader
+            own = replace(own, number=own.resembles)
         if own.may_read and not (own.lacks and reading.is_current) and _gives(machine, reading, result):
             return True
     if not (reading.is_current and isinstance(reading.read, Query)):

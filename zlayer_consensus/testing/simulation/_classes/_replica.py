@@ -162,9 +162,14 @@ class ClassReplica:
             self._reported = change.index
             self._changed(change.index, is_restored)
 
+    def _is_learner(self) -> bool:
+        core = self._internals.core
+        return core is not None and self._node.node_id not in core.membership.all_voters
+
     def read(self, read: Any, timeout: float | None, forward: bool | None, stale: bool) -> Deferred[Any]:
         """Send a query of the clients, or a function for ``read_state``; fires with a ``Reading`` and the result."""
         node, first, after = self._node, self._internals.applied, 0 if stale else len(self._ledger.readings)
+        was_learner = self._is_learner()
 
         def ended(result: Any) -> Any:
             if isinstance(result, Failure):
@@ -172,7 +177,7 @@ class ClassReplica:
                     return result
                 result = result.value
             last = max(self._reach(), 0 if stale else self._ledger.committed_index)  # the leader may have answered
-            return Reading(self._version, own, first, last, after, not stale), result
+            return Reading(self._version, own, first, last, after, not stale, was_learner or self._is_learner()), result
 
         if not isinstance(read, Query):
             own = read
