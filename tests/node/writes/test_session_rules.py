@@ -115,12 +115,18 @@ class SameBatchTests(ClassTestCase):
 
 class DraftTests(SameBatchTests):
     def in_turn(self, earlier: Calls, later: Calls) -> tuple[Outcomes, Outcomes]:
+        # The leader drops its draft to record that a method has begun to fail, so that has to be over.
+        self.execute([self.call(self.register(), 1, "bug")])
+        self.cluster.run(0.1)
+        RUNS.clear()
         let_through = self.hold_changes(self.cluster.leader().machine)
         first = self.send(earlier)
         self.cluster.run(0.05)
+        appended = parts(self.cluster.leader()).core.last.index
         second = self.send(later)
         self.cluster.run(0.05)
         self.assertNoResult(first)
+        self.assertGreater(parts(self.cluster.leader()).core.last.index, appended, "the later calls only wait")
         let_through(100)
         return self.cluster.result(first), self.cluster.result(second)
 
