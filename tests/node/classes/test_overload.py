@@ -160,6 +160,16 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(0.5)
         self.assertEqual(problems_of(self.leader, "tasks_late"), {})
 
+    def test_task_runs_although_applying_takes_longer_than_the_timeout_of_proposals(self) -> None:
+        self.cluster.settle()
+        let_through = self.hold_changes(self.leader.machine)
+        let_through(1)
+        self.propose(Work.enqueue(1))
+        for _ in range(6):
+            self.cluster.run(15, step=0.1)
+            let_through(1)
+        self.assertEqual(self.leader.metrics().tasks, {})
+
     def test_slow_calls_get_no_later_burst_of_their_method_refused(self) -> None:
         for _ in range(5):
             self.propose(Work.run(1))

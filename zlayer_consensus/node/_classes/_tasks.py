@@ -29,6 +29,7 @@ from ._releases import Releases
 _POLL_SECONDS: Final = 0.25
 _LATE_SECONDS: Final = 15.0
 _HANGS_SECONDS: Final = 60.0
+_LONGEST_TIMEOUT: Final = 60.0
 _SHUTDOWN_SECONDS: Final = 3.0
 _ALONE_SECONDS: Final = 5.0
 """For each of its failures, a suspected task keeps the other suspected ones waiting for so long at most. It may hang,
@@ -56,7 +57,7 @@ class Tasks(Part):
         state: AppliedState,
         machine: IEvaluatingMachine,
         releases: Releases,
-        submit: Callable[[NewEntry, None], Deferred[Any]],
+        submit: Callable[[NewEntry, float | None], Deferred[Any]],
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -64,6 +65,8 @@ class Tasks(Part):
         self._machine = machine
         self._releases = releases
         self._submit = submit
+        self._timeout: float | None = None
+        """For the next start or outcome; None for ``proposal_timeout``."""
         self._timer = Timer(node.clock, self._check)
         self._running: dict[str, _Running] = {}
         self._own_attempts: dict[str, ITask] = {}
@@ -128,13 +131,15 @@ class Tasks(Part):
 
     async def _commit_start(self, task: ITask) -> bool:
         """Return whether an attempt is recorded, and may run. If that is not known, a later check gives it up."""
-        self._starting_since.setdefault(task.method, self._clock.seconds())
+        since = self._starting_since.setdefault(task.method, self._clock.seconds())
         try:
-            await self._submit(NewEntry(task.start(), frees=True), None)
+            await self._record(NewEntry(task.start(), frees=True))
         except ConsensusError:
             await self._lifecycle.sleep(_POLL_SECONDS)
             return False
         self._starting_since.pop(task.method, None)
+        if self._clock.seconds() - since < self._config.effective_proposal_timeout / 2:
+            self._timeout = None
         return True
 
     async def _attempt(self, task: ITask) -> bytes:
@@ -174,13 +179,26 @@ class Tasks(Part):
         """Repeat the command until it is applied here. It has no effect a second time."""
         for pause in retry_delays():
             try:
-                await self._submit(NewEntry(ending, frees=len(ending) < MAX_FREEING_BYTES // 4), None)
+                await self._record(NewEntry(ending, frees=len(ending) < MAX_FREEING_BYTES // 4))
             except (DomainError, CallFailed):  # its result
                 return
             except ConsensusError:
                 await self._lifecycle.sleep(pause)
             else:
                 return
+
+    async def _record(self, entry: NewEntry) -> None:
+        """Propose a command once, with twice the time of the slowest one since a task has last started quickly.
+
+        While applying lags by more than a fixed timeout, no task would start, and the repetitions would add to the lag.
+        """
+        started = self._clock.seconds()
+        try:
+            await self._submit(entry, self._timeout if self._core.leads else None)
+        finally:
+            needed = min(2 * (self._clock.seconds() - started), _LONGEST_TIMEOUT)
+            if needed > (self._timeout or self._config.effective_proposal_timeout):
+                self._timeout = needed
 
     async def finish(self) -> None:
         """Before a shutdown, give the running tasks a few seconds. No further one starts."""
