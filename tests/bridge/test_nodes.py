@@ -281,9 +281,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
     with ExitStack() as stack:
 
         def start(n: int, known: dict[int, str], join: Sequence[str] = ()) -> blocking.Node:
-            node: blocking.Node = blocking.Node(
-                n, known, tmp_path / str(n), ITEMS, config=CONFIG, join=join, wait=False
-            )
+            node: blocking.Node = blocking.Node(n, known, tmp_path / str(n), ITEMS, join=join, wait=False)
             stack.enter_context(suppress(NodeRemoved))
             stack.callback(node.shutdown)
             return node.start()
