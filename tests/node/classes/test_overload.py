@@ -91,6 +91,50 @@ class OverloadTests(ClassTestCase):
         self.failureResultOf(refused, Overloaded)
         self.assertEqual(self.outcomes(calls), {"ok": 40})
 
+    def assert_refusal_does_not_wait_for_a_command_with_more_time(self, **options: Any) -> None:
+        calls = [self.follower.propose(Work.run(0), timeout=each, **options) for each in (200, 2, 200)]
+        self.cluster.error(calls.pop(1), Overloaded)
+        self.assertEqual(self.outcomes(calls), {"ok": 2})
+
+    def test_ordered_call_of_a_follower_is_refused_in_time_between_calls_with_more_time(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = [*self.fill_queue(), self.follower.propose(Work.run(0), timeout=60)]
+        self.cluster.run(1.6)
+        self.assert_refusal_does_not_wait_for_a_command_with_more_time()
+        self.assertEqual(self.outcomes(calls), {"ok": 41})
+
+    def test_command_is_refused_in_time_at_a_follower_that_has_had_only_refusals(self) -> None:
+        self.fill_queue()
+        self.cluster.error(self.follower.propose(Work.run(0), retry=False), Overloaded)
+        self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
+
+    def test_command_is_refused_in_time_at_a_follower_with_many_requests_in_flight(self) -> None:
+        calls = self.fill_queue()
+        for _ in range(3):  # each of these timeouts gets a request of its own
+            calls += [self.follower.propose(Work.run(0), timeout=60 * 1.11**n, retry=False) for n in range(35)]
+            self.cluster.run(1.6)
+        self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
+        self.assertEqual(self.outcomes(calls), {"ok": 145})
+
+    def test_lost_reply_does_not_hold_up_ordered_calls_whose_timeouts_alternate(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))
+        link.reply_loss = 1
+        calls = [self.follower.propose(Work.run(0), timeout=60)]
+        self.cluster.run(2)
+        link.reply_loss = 0
+        calls += [self.follower.propose(Work.run(0), timeout=each) for each in (60, 2) * 50]
+        self.assertEqual(self.outcomes(calls), {"ok": 101})
+
+    def test_calls_whose_timeouts_alternate_share_a_slow_round_trip_when_an_overload_is_over(self) -> None:
+        self.cluster.network.default.delay = (0.1, 0.1)
+        self.propose(Work.run(0), self.follower)
+        calls = self.fill_queue()
+        self.cluster.error(self.follower.propose(Work.run(0)), Overloaded)
+        self.outcomes(calls)
+        calls = [self.follower.propose(Work.run(0), timeout=each) for each in (10, 0.7) * 5]
+        self.assertEqual(self.outcomes(calls), {"ok": 10})
+
     def test_repetition_of_a_waiting_call_is_not_refused(self) -> None:
         session = self.cluster.result(self.leader.register_session())
         self.fill_queue()

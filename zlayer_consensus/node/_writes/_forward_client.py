@@ -68,6 +68,10 @@ _LONGEST_WAIT, _LONGEST_REPLY = 0.75, 0.9
 """The part of its time that a command may wait here, and the part of the rest that the leader's reply may take."""
 _SLOW_SECONDS = 0.25
 """A leader that takes longer to reply may be overloaded."""
+_QUEUE_SECONDS = 1.0
+"""If it takes longer than this, distance or a slow disk are hardly the reason."""
+_OVERLOADED_SECONDS = 3.0
+"""How long a leader's refusal counts as a sign of overload."""
 _MANY_REQUESTS = 64
 """With so many in flight, no batch is divided. Over HTTP, each takes a connection."""
 _SMALL_RESULT_BYTES = 1024
@@ -213,6 +217,8 @@ class ForwardClient(Part):
         self._is_member = bool(core.membership.members)
         self._result_at, self._result_seconds = -math.inf, 0.0
         """When the present leader has last replied with a result, and how long that has taken."""
+        self._overloaded_at = -math.inf
+        """The time of its last reply, if that has refused a proposal with ``Overloaded``."""
 
     def add(self, batch: Sequence[Proposal]) -> None:
         """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
@@ -250,7 +256,7 @@ class ForwardClient(Part):
             self._wait_until = math.inf
         elif self._wait_until == math.inf or not was_member:
             self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
-        self._not_before = self._result_at = -math.inf
+        self._not_before = self._result_at = self._overloaded_at = -math.inf
         self._result_seconds, now = 0.0, self._clock.seconds()
         for proposal in self._waiting:  # the wait for a leader is no sign of overload
             proposal.queued_at = now
@@ -281,7 +287,7 @@ class ForwardClient(Part):
             else:
                 pause = 0
                 if not self._refuse_late(unanswered, now):  # else their callers may have changed anything
-                    self._send_batch(leader_id, now, len(unanswered))
+                    self._send_batch(leader_id, now, unanswered)
         self._send_in(pause)
 
     def _held_until(self, unanswered: list[_Sent]) -> float:
@@ -339,10 +345,24 @@ class ForwardClient(Part):
             batch.append(self._waiting.popleft())
         return batch
 
-    def _send_batch(self, leader_id: int, now: float, unanswered: int) -> None:
+    def _expected_wait(self, unanswered: list[_Sent], now: float) -> float:
+        """Return the seconds that a result may take. A request that a later result has overtaken may be lost."""
+        if now < self._overloaded_at + _OVERLOADED_SECONDS:
+            return math.inf
+        for sent in unanswered:
+            if self._result_at - sent.started_at <= self._result_seconds:
+                return max(self._result_seconds, now - sent.started_at)
+        return self._result_seconds
+
+    def _send_batch(self, leader_id: int, now: float, unanswered: list[_Sent]) -> None:
         """Send the next batch; to a slow leader in groups, so that no reply waits for calls with much more time."""
-        batch, is_slow = self._next_batch(), unanswered or self._result_seconds > _SLOW_SECONDS
-        groups = _by_deadline(batch, now) if is_slow and unanswered < _MANY_REQUESTS else [batch]
+        batch, wait = self._next_batch(), self._expected_wait(unanswered, now)
+        is_slow, may_divide = wait > _SLOW_SECONDS, len(unanswered) < _MANY_REQUESTS
+        if is_slow:
+            end = _end_of_batch(batch, now, wait, may_divide)
+            self._waiting.extendleft(reversed(batch[end:]))
+            del batch[end:]
+        groups = _by_deadline(batch, now) if may_divide and (is_slow or unanswered) else [batch]
         requests = [_Sent(leader_id, self._core.term, each, now) for each in groups]
         self._in_flight |= dict.fromkeys(requests)
         for sent in requests:
@@ -410,9 +430,11 @@ class ForwardClient(Part):
         for each in outcomes:
             if isinstance(each, ResultUnavailable) and sent in self._in_flight:
                 self._missing[each.index] = sent.results.get(each.index)
-        if reply.commit and sent.term == self._core.term:
-            self._result_at = self._clock.seconds()
-            self._result_seconds = self._result_at - sent.started_at
+        if sent.term == self._core.term:
+            self._overloaded_at = self._clock.seconds() if Overloaded in map(type, outcomes) else -math.inf
+            if reply.commit:
+                self._result_at = self._clock.seconds()
+                self._result_seconds = self._result_at - sent.started_at
         self._end(sent, outcomes, reply.term, reply.commit)
 
     def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:
@@ -511,6 +533,27 @@ class ForwardClient(Part):
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:
             proposal.fail(NodeStopped(self._lifecycle.cause))
+
+
+def _end_of_batch(batch: list[Proposal], now: float, wait: float, may_divide: bool) -> int:
+    """Return the position from which proposals are left for later batches.
+
+    Those that must share a request need close deadlines. Otherwise the leader's refusal of one would wait for the
+    result of another, and its outcome would be unknown. But each further batch is held back, and together they may add
+    no more than the ``wait`` for a result.
+    """
+    shortest = min(each.deadline for each in batch) - now
+    if wait < min(_QUEUE_SECONDS, _LONGEST_WAIT * shortest):
+        return len(batch)
+    ends, least, most = list[int](), math.inf, -math.inf
+    for position, proposal in enumerate(batch):
+        if proposal.previous is not None or not may_divide:
+            left = max(0.0, proposal.deadline - now)
+            least, most = min(least, left), max(most, left)
+            if most > (1 + _SPREAD) * least:
+                ends.append(position)
+                least = most = left
+    return ends[0] if ends and len(ends) * _HOLD * shortest < wait else len(batch)
 
 
 def _by_deadline(batch: list[Proposal], now: float) -> list[list[Proposal]]:
