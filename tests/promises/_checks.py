@@ -170,13 +170,27 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
             yield Violation(3, f"a failed release {kind}", time, str(release))
 
 
+def _is_refused(call: Call) -> bool:
+    """A member gives ``OutOfOrder`` if its repetition of a call has a reply before the leader's refusal arrives."""
+    return call.outcome in _REFUSALS or (call.outcome == "OutOfOrder" and call.at != CLIENT)
+
+
+def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
+    """Return when slow methods have run. If the call has run itself, a query is slow from a tenth of its timeout.
+
+    The leader may have left only so much time for the entry, which cannot be applied during a query.
+    """
+    has_run = any(each is call for _, each in runs)
+    return [
+        Period(time, time + each.seconds)
+        for time, each in runs
+        if _slow(each) or (has_run and each.method in QUERIES and each.seconds >= call.timeout / 10)
+    ]
+
+
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call."""
-    slow = [
-        Period(run.time, run.time + seconds)
-        for run in history.runs
-        if run.id > 0 and (seconds := _slow(history.calls[run.id - 1]))
-    ]
+    runs = [(run.time, history.calls[run.id - 1]) for run in history.runs if run.id > 0]
     for call in history.calls:
         span = call.started, call.ended
         is_overdue = call.outcome != "lost" and call.ended > call.started + call.timeout + 0.1
@@ -186,14 +200,15 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
             continue
         if server.backlog(*span) < call.timeout / 2:
             yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
-        elif call.outcome not in _REFUSALS and not _meets(history.outages + slow, *span):
+        elif not _is_refused(call) and not _meets(history.outages + _slow_for(call, runs), *span):
             yield Violation(5, f"{_subject(call)} ends with {call.outcome} at a high load", call.ended, str(call))
 
 
 def _replacements(history: History) -> Iterator[Violation]:
     """4: Replacing the leader excuses so much that it needs a cause, and has to end soon after that."""
     causes = history.outages + [Period(each.period.end, each.period.end) for each in history.probations.values()]
-    for each in (each for each in history.replacements if each.start > 0):  # not the first election
+    causes.append(Period(0, 0))  # the first election may take an election timeout, too
+    for each in history.replacements:
         if not _meets(causes, each.start - 10, each.end + 1):
             yield Violation(4, "the leader is lost without a cause", each.end, "")
 
