@@ -12,6 +12,8 @@ import pytest
 
 __all__: list[str] = []
 
+_OLD_OBJECT: list[None] = []
+
 
 @pytest.fixture(autouse=True, scope="module")
 def _freeze_older_objects() -> None:
@@ -21,7 +23,7 @@ def _freeze_older_objects() -> None:
     Doing this once after test collection is not enough, because each simulation unfreezes everything. It has
     collected its own garbage then, so only young objects are examined.
     """
-    is_unfrozen = gc.get_freeze_count() < 10_000  # Python 3.12 freezes a few objects by itself
+    is_unfrozen = any(each is _OLD_OBJECT for each in gc.get_objects())  # counting the frozen ones takes longer
     gc.collect(1 if is_unfrozen else 2)
     gc.freeze()
 

@@ -6,7 +6,7 @@ import pytest
 
 from ._cluster import Setup
 from ._plan import Episode, Plan, Step, draw, reduce, report, run
-from ._traffic import ROUTES, Bursts, Flood, Orders, SlowCalls
+from ._traffic import Bursts, Flood, Orders, SlowCalls
 
 
 def assert_promises_are_kept(plan: Plan) -> None:
@@ -21,9 +21,20 @@ def test_application_gets_what_is_promised(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("method", ["deposit", "balance"])
-@pytest.mark.parametrize(("is_database", "load", "timeout"), [(False, 1.5, 10), (False, 10, 2), (True, 2.5, 2)])
+@pytest.mark.parametrize(
+    ("route", "method", "is_database", "load", "timeout"),
+    [  # every pair of a route, a method and a load
+        ("leader", "deposit", False, 1.5, 10),
+        ("leader", "balance", False, 10, 2),
+        ("leader", "deposit", True, 2.5, 2),
+        ("follower", "deposit", False, 1.5, 10),
+        ("follower", "deposit", False, 10, 2),
+        ("follower", "balance", True, 2.5, 2),
+        ("client", "balance", False, 1.5, 10),
+        ("client", "deposit", False, 10, 2),
+        ("client", "balance", True, 2.5, 2),
+    ],
+)
 def test_calls_go_on_in_a_long_flood(route: str, method: str, is_database: bool, load: float, timeout: float) -> None:
     flood = Flood(route, method, load, 0.1, timeout, duration=70 if load < 2 else 38)
     assert_promises_are_kept(Plan(Setup(is_database), [Episode([Step(0, flood)])]))

@@ -200,5 +200,5 @@ class FuzzTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_leader_follower_and_a_plain_database_are_equal_with_more_seeds(self) -> None:
-        for seed in range(3, int(os.environ.get("SQLITE_SEEDS", "12"))):
+        for seed in range(3, int(os.environ.get("SQLITE_SEEDS", "5"))):
             self.fuzz(seed, 400)

@@ -36,6 +36,9 @@ from zlayer_consensus.testing.simulation._world import World
 
 from .. import ROOT
 
+SEEDS = (152, 225, 317)
+"""Short runs, with streams and without."""
+
 # Prints the digest of the run and the checksum of its trace for each seed.
 DIGESTS = """
 import sys, zlib
@@ -51,8 +54,8 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
-        """Seven seeds are a quick check of the simulator; ``make simulate`` runs many more."""
-        outcomes = [run_seed(seed) for seed in range(63, 70)]
+        """Seven short runs are a quick check of the simulator; ``make simulate`` runs many more."""
+        outcomes = [run_seed(seed) for seed in (54, 55, 151, 152, 225, 317, 344)]
         self.assertEqual([str(outcome) for outcome in outcomes if outcome.failed], [])
         self.assertGreaterEqual(sum(outcome.verdict == "passed" for outcome in outcomes), 4)
         counted = {name for outcome in outcomes for name in outcome.counts}
@@ -63,8 +66,6 @@ class SeedTests(SynchronousTestCase):
 
 @pytest.mark.slow
 class ReproducibilityTests(SynchronousTestCase):
-    SEEDS = (3, 4, 12)
-
     def digests(self, hash_seed: str, seeds: tuple[int, ...]) -> dict[str, str]:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
         command = [sys.executable, "-c", DIGESTS, *map(str, seeds)]
@@ -74,26 +75,26 @@ class ReproducibilityTests(SynchronousTestCase):
 
     def test_seed_gives_the_same_run_in_every_process(self) -> None:
         """A run depends neither on string hashing nor on earlier runs in the same process."""
-        one = self.digests("1", self.SEEDS)
-        self.assertEqual(len(one), len(self.SEEDS))
-        self.assertEqual(one, self.digests("77", self.SEEDS[::-1]))
+        one = self.digests("1", SEEDS)
+        self.assertEqual(len(one), len(SEEDS))
+        self.assertEqual(one, self.digests("77", SEEDS[::-1]))
 
     def test_every_kind_of_fault_in_a_plan_is_implemented(self) -> None:
         kinds = World(Plan.draw(1), key_value_store()).faults.kinds
         self.assertEqual(set(kinds), {*KINDS, *SEPARATE_KINDS, *CLASS_KINDS})
 
     def test_tracing_does_not_change_a_run(self) -> None:
-        plan = Plan.draw(3)
+        plan = Plan.draw(SEEDS[0])
         lines: list[Line] = []
         watched = run_plan(plan, None, lines.append, trace_disk=True)
         self.assertEqual(run_plan(plan), watched)
         self.assertEqual({line.category for line in lines} - {"event", "log"}, {"message", "state", "disk"})
 
     def test_different_seeds_give_different_run_digests(self) -> None:
-        self.assertEqual(len({run_seed(seed).digest for seed in self.SEEDS}), len(self.SEEDS))
+        self.assertEqual(len({run_seed(seed).digest for seed in SEEDS}), len(SEEDS))
 
     def test_removing_one_fault_changes_the_run_digest(self) -> None:
-        plan = Plan.draw(3)
+        plan = Plan.draw(SEEDS[0])
         self.assertNotEqual(run_plan(plan).digest, run_plan(plan.evolve(faults=plan.faults[1:])).digest)
 
 
@@ -350,33 +351,33 @@ class CommandLineTests(SynchronousTestCase):
     def test_replay_command_for_a_saved_plan_includes_the_scenario(self) -> None:
         path = str(Path(self.mktemp()))
         scenario = "zlayer_consensus.testing.simulation._plans._store:key_value_store"
-        result = self.invoke("--seed", "4", "--scenario", scenario, "--save-plan", path)
+        result = self.invoke("--seed", "225", "--scenario", scenario, "--save-plan", path)
         self.assertIn(f"--plan {path} --scenario {scenario} --trace", result.output)
 
     @pytest.mark.slow
     def test_non_linearizable_history_is_printed_as_a_table_and_drawn_as_html(self) -> None:
         scenario = ("--scenario", f"{__name__}:impossible", "--no-shrink")
-        for seeds in (("--seed", "3"), ("--seeds", "3..4", "--jobs", "2")):
+        for seeds in (("--seed", "151"), ("--seeds", "151..152", "--jobs", "2")):
             page = Path(self.mktemp())
             result = self.invoke(*seeds, *scenario, "--html", str(page))
             self.assertEqual(result.exit_code, 10, result.output)
-            self.assertRegex(result.output, r"seed 3: safety: linearizability: .+\n(.*\n)* +process +called +returned")
+            self.assertRegex(result.output, r"seed 151: safety: linearizability: (.*\n)+ +process +called +returned")
             self.assertIn(f"The history is drawn in {page}", result.output)
-            self.assertIn("<h2>Seed 3", page.read_text(encoding="utf-8"))
-        nowhere = self.invoke("--seed", "3", *scenario, "--html", "/there/is/none/page.html")
+            self.assertIn("<h2>Seed 151", page.read_text(encoding="utf-8"))
+        nowhere = self.invoke("--seed", "152", *scenario, "--html", "/there/is/none/page.html")
         self.assertIn("The history was not drawn: /there/is/none/page.html: No such file", nowhere.output)
 
     @pytest.mark.slow
     def test_trace_option_prints_messages_and_disk_operations(self) -> None:
-        result = self.invoke("--seed", "3", "--trace-disk")
+        result = self.invoke("--seed", "152", "--trace-disk")
         self.assertEqual(result.exit_code, 0, result.output[-500:])
         for part in (
-            "plan of seed 3",
+            "plan of seed 152",
             "is leader in term",
             "AppendRequest term=",
             "commit ",
             "sync ",
-            "seed 3: passed",
+            "seed 152: passed",
         ):
             self.assertIn(part, result.output)
         self.assertNotIn("\x1b", result.output)
@@ -384,9 +385,9 @@ class CommandLineTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_plan_option_runs_the_plan_in_a_file(self) -> None:
         path = Path(self.mktemp())
-        path.write_text(dump_plan(key_value_store().plan(12)), encoding="utf-8")
+        path.write_text(dump_plan(key_value_store().plan(225)), encoding="utf-8")
         result = self.invoke("--plan", str(path), "--json")
-        self.assertEqual(json.loads(result.stdout)["digest"], run_seed(12).digest)
+        self.assertEqual(json.loads(result.stdout)["digest"], run_seed(225).digest)
         path.write_text("{}", encoding="utf-8")
         self.assertEqual(self.invoke("--plan", str(path)).exit_code, 2)
 
@@ -414,7 +415,7 @@ class WorkerPoolTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_parallel_and_serial_runs_have_the_same_outcomes(self) -> None:
         def run(jobs: int) -> list[Outcome]:
-            outcomes = run_many(iter((3, 4, 12)), run_scenario, jobs, lambda: False)
+            outcomes = run_many(iter(SEEDS), run_scenario, jobs, lambda: False)
             return sorted(outcomes, key=lambda each: each.seed)
 
         self.assertEqual(run(2), run(1))

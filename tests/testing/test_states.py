@@ -27,7 +27,7 @@ from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
 
-SEEDS = (0, 4, 7)
+SEEDS = (152, 225, 317)
 """Short runs."""
 
 
