@@ -65,11 +65,12 @@ test-slow: venv ## Run the other tests: the slow ones, and those that need root,
 
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
-CLASSES_AND_CODECS := tests/encoding tests/replicated tests/sqlite
+VERSION_DEPENDENT := tests/encoding tests/replicated tests/sqlite tests/bridge tests/processes/test_fork.py
+VERSIONS = $(shell sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
-pythons: ## Run the tests of `make test` with Python 3.13, and those of classes and codecs with 3.12 and 3.14
-	@for version in $$(sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg); do \
+pythons: ## Run the tests of `make test` with Python 3.13, and some with 3.12 and 3.14: make pythons VERSIONS=3.14
+	@for version in $(VERSIONS); do \
 	    $(PYTHON) -c "import sys; sys.exit('%d.%d' % sys.version_info[:2] == '$$version')" || continue; \
 	    conda=$(CURDIR)/$(VENV)-conda-$$version; \
 	    python=$$(for each in python$$version ~/.pyenv/versions/$$version.*/bin/python $$conda/bin/python; do \
@@ -77,7 +78,7 @@ pythons: ## Run the tests of `make test` with Python 3.13, and those of classes 
 	        command -v micromamba >/dev/null || { echo "Skipped: there is no Python $$version, and no micromamba."; continue; }; \
 	        micromamba create --quiet --yes --prefix $$conda --override-channels -c conda-forge python=$$version || exit 1; \
 	        python=$$conda/bin/python; }; \
-	    tests='$(CLASSES_AND_CODECS)'; [ $$version != $(FULLY_TESTED) ] || tests=; \
+	    tests='$(VERSION_DEPENDENT)'; [ $$version != $(FULLY_TESTED) ] || tests=; \
 	    echo "With $$python:"; \
 	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit TESTS="$(or $(TESTS),$$tests)" || exit 1; \
 	done
