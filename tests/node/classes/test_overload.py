@@ -116,6 +116,11 @@ class OverloadTests(ClassTestCase):
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
         self.assertEqual(self.outcomes(calls), {"ok": 145})
 
+    def test_command_is_refused_in_time_behind_a_burst_at_a_follower_that_was_idle(self) -> None:
+        calls = [self.follower.propose(Work.run(0.1), timeout=60, retry=False) for _ in range(50)]
+        self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
+        self.assertEqual(self.outcomes(calls), {"ok": 50})
+
     def test_lost_reply_does_not_hold_up_ordered_calls_whose_timeouts_alternate(self) -> None:
         self.propose(Work.run(0), self.follower)
         link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))

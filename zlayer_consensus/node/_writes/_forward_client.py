@@ -72,6 +72,8 @@ _QUEUE_SECONDS = 1.0
 """If it takes longer than this, distance or a slow disk are hardly the reason."""
 _OVERLOADED_SECONDS = 3.0
 """How long a leader's refusal counts as a sign of overload."""
+_BURST = 32
+"""So many proposals may make the leader slow by themselves, and a further request adds little to their cost."""
 _MANY_REQUESTS = 64
 """With so many in flight, no batch is divided. Over HTTP, each takes a connection."""
 _SMALL_RESULT_BYTES = 1024
@@ -362,7 +364,8 @@ class ForwardClient(Part):
             end = _end_of_batch(batch, now, wait, may_divide)
             self._waiting.extendleft(reversed(batch[end:]))
             del batch[end:]
-        groups = _by_deadline(batch, now) if may_divide and (is_slow or unanswered) else [batch]
+        may_take_long = is_slow or unanswered or len(batch) >= _BURST
+        groups = _by_deadline(batch, now) if may_divide and may_take_long else [batch]
         requests = [_Sent(leader_id, self._core.term, each, now) for each in groups]
         self._in_flight |= dict.fromkeys(requests)
         for sent in requests:
