@@ -100,6 +100,7 @@ class OverloadTests(ClassTestCase):
         self.propose(Work.run(0), self.follower)
         calls = [*self.fill_queue(), self.follower.propose(Work.run(0), timeout=60)]
         self.cluster.run(1.6)
+        self.cluster.result(self.follower.register_session())  # its quick reply says nothing about the queue
         self.assert_refusal_does_not_wait_for_a_command_with_more_time()
         self.assertEqual(self.outcomes(calls), {"ok": 41})
 

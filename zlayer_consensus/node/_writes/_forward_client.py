@@ -433,7 +433,7 @@ class ForwardClient(Part):
         for each in outcomes:
             if isinstance(each, ResultUnavailable) and sent in self._in_flight:
                 self._missing[each.index] = sent.results.get(each.index)
-        if sent.term == self._core.term:
+        if sent.term == self._core.term and sent.commands:  # entries for sessions skip the leader's queue
             self._overloaded_at = self._clock.seconds() if Overloaded in map(type, outcomes) else -math.inf
             if reply.commit:
                 self._result_at = self._clock.seconds()
