@@ -19,6 +19,8 @@ _ANSWERS: Final = ("ok", "AccountClosed", "ZeroDivisionError", "NewBug")
 _REFUSALS: Final = ("Overloaded", "DeadlineExceeded")
 _CRASHES: Final = ("crash", "power loss")
 _SLOW_SECONDS: Final = 0.5
+_COMMIT_SECONDS: Final = 0.1
+"""A batch, a round trip and a reply, with the longest delay of any plan."""
 _AFTERMATH: Final = 1.0
 """The seconds that callers may take to find a new leader."""
 
@@ -189,8 +191,13 @@ def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
 
 
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
-    """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call."""
+    """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call.
+
+    The leader only estimates what it can run in time, so one call in 500 may also be on its way to the log at its end.
+    """
     runs = [(run.time, history.calls[run.id - 1]) for run in history.runs if run.id > 0]
+    near_misses = {each.id for time, each in runs if 0 < each.ended - time < each.seconds + _COMMIT_SECONDS}
+    allowed = len(runs) // 500
     for call in history.calls:
         span = call.started, call.ended
         is_overdue = call.outcome != "lost" and call.ended > call.started + call.timeout + 0.1
@@ -201,7 +208,10 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
         if server.backlog(*span) < call.timeout / 2:
             yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
         elif not _is_refused(call) and not _meets(history.outages + _slow_for(call, runs), *span):
-            yield Violation(5, f"{_subject(call)} ends with {call.outcome} at a high load", call.ended, str(call))
+            if call.is_in_doubt and call.id in near_misses and allowed:
+                allowed -= 1
+            else:
+                yield Violation(5, f"{_subject(call)} ends with {call.outcome} at a high load", call.ended, str(call))
 
 
 def _replacements(history: History) -> Iterator[Violation]:
