@@ -38,7 +38,7 @@ def output_of(program: str, address: str) -> list[str]:
     """Run a program, which must end by itself and without errors, and return the lines that it prints."""
     with started(program, address) as process:
         printed, errors = process.communicate(timeout=120)
-    assert (process.returncode, errors) == (0, "")
+    assert (process.returncode, errors) == (0, ""), errors
     return printed.splitlines()
 
 
@@ -147,15 +147,34 @@ def test_ctrl_c_while_waiting_for_a_lock_releases_all_locks(address: str, client
         assert [each.key for each in client.scan()] == [lock.key]
 
 
+@pytest.mark.parametrize("turns", [0, 2], ids=["reactor has not noticed", "reactor has noticed"])
 def test_lock_works_after_all_descriptors_were_closed_and_a_later_one_writes_to_no_file(
-    address: str, client: blocking.KeyValueClient, tmp_path: Path
+    address: str, client: blocking.KeyValueClient, tmp_path: Path, turns: int
 ) -> None:
     program = f"""
+        from zlayer_consensus._bridge.reactor import private_reactor
+
+        reactor, paused, resumed = private_reactor(), threading.Semaphore(0), threading.Semaphore(0)
+
+        def pause_in_each_turn():
+            paused.release()
+            resumed.acquire()
+            reactor.callLater(0, pause_in_each_turn)
+
+        def run(turns):
+            for _ in range(turns):
+                resumed.release()
+                paused.acquire()
+
         lock = client.lock("lock")
         os.closerange(3, 100)
         with lock:
             print(lock.held)
+        reactor.post(pause_in_each_turn)
+        paused.acquire()
+        run(3)
         os.closerange(3, 100)
+        run({turns})
         files = [open("{tmp_path}/%d" % number, "w") for number in range(10)]
         try:
             client.lock("lock").acquire()

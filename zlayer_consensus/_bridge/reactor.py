@@ -48,6 +48,8 @@ class PrivateReactor(_Reactor):
     def __init__(self) -> None:
         self._transports: WeakSet[object] = WeakSet()
         """Unlike ``getReaders``, this includes the connections that are paused."""
+        self._waker_descriptor = -1
+        """The waker's own ``fileno`` fails once the thread has found the descriptor closed."""
         self._waker_identity: object = None
         self._turn, self._woken_in_turn = 0, -1
         """While they are equal, the thread is certain to run the calls from other threads before it sleeps."""
@@ -168,7 +170,7 @@ class PrivateReactor(_Reactor):
         super().runUntilCurrent()
 
     def _has_its_descriptors(self) -> bool:
-        return self._waker_identity is None or identity_of(self.waker.fileno()) == self._waker_identity
+        return self._waker_identity is None or identity_of(self._waker_descriptor) == self._waker_identity
 
     def timeout(self) -> float | None:
         """Round the time until the next timer up. ``PollReactor`` rounds down, and spins for the last millisecond."""
@@ -192,7 +194,8 @@ class PrivateReactor(_Reactor):
         with self._start_lock:
             if self._loop_thread is None:
                 super().installWaker()
-                self._waker_identity = identity_of(self.waker.fileno())
+                self._waker_descriptor = self.waker.fileno()
+                self._waker_identity = identity_of(self._waker_descriptor)
                 self._loop_thread = threading.Thread(target=self._run_loop, name="zlayer-consensus", daemon=True)
                 this_process().reactor_thread = self._loop_thread
                 try:
