@@ -12,7 +12,8 @@ slowest clock, and allows for:
 - the waits of a node that no setting shortens, if the run has their cause. Each may start when another has ended.
 
 The quorum does not count as converged while messages from the fault phase may still arrive. One of them may ask a node
-to take over, for a leadership transfer that was aborted long ago.
+to take over, for a leadership transfer that was aborted long ago. Nor does it count before a heartbeat could be
+answered: until then, messages that were lost in the fault phase can still cost the leader its term.
 
 A cluster with repeating timers would never converge. Leaders therefore append no timer entries in this phase, and start
 no tasks, except during the checks that the next timer fires, and that the tasks run.
@@ -349,11 +350,16 @@ class Calm:
         end = begun + self._limit()
         every = self._config.election_timeout_max / 4
         timeline.run(max(begun, self._latest) + self._slow * LATENESS * self._config.election_timeout_min)
-        if not timeline.run(end, self._at_rest, every):
+        answered = timeline.now + self._slow * self._config.heartbeat_interval + 2 * self._network.default.delay[1]
+
+        def is_at_rest() -> bool:
+            return self._at_rest() and timeline.now >= answered
+
+        if not timeline.run(end, is_at_rest, every):
             # Compute the limit again: the log lengths of nodes that were still starting were unknown before.
             # A client whose response was lost waits for its own timeout, however healthy the cluster is.
             end = begun + max(self._limit(), self._workload.longest_wait + 2 * every)
-            if not timeline.run(end, self._at_rest, every):
+            if not timeline.run(end, is_at_rest, every):
                 self._failed(begun)
                 return None
         self._context.trace("at rest", f"after {timeline.now - begun:.3f} of {end - begun:.3f} s")
