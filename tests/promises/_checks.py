@@ -150,6 +150,12 @@ def _good_release(history: History, release: Release, probation: Probation) -> I
             yield Violation(3, "a good release fails", probation.period.end + 1, text)
 
 
+def _may_have_to_lead(history: History, release: Release, time: float) -> bool:
+    """Return whether a member is missing, or no voter has another release."""
+    releases = {at: each for started, at, each in history.starts if started <= time}
+    return _meets(history.outages, time - 2, time) or set(releases.values()) == {release}
+
+
 def _bad_release(history: History, release: Release, probation: Probation) -> Iterator[Violation]:
     """3: It fails once ten calls have met its bug, or forty if many failed before. Two seconds later, none does."""
     runs = [each for each in history.runs if each.method == release.broken]
@@ -166,8 +172,7 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
         return
     watched = [each.period.end for each in history.live_queries if f"release {release.number} " in each.error]
     for time in [each.time for each in met] + watched:
-        # Without some member, it may have to lead.
-        if time > min(due, probation.period.end) + 2 and not _meets(history.outages, time - 2, time):
+        if time > min(due, probation.period.end) + 2 and not _may_have_to_lead(history, release, time):
             kind = "answers queries" if release.broken in QUERIES else "runs commands"
             yield Violation(3, f"a failed release {kind}", time, str(release))
 

@@ -172,6 +172,8 @@ class Cluster:
         _ = node.when_stopped().addCallback(stopped)
         node.on_role_change(role_changed)
         self.processes[node_id] = process
+        if node_id in self.voters:
+            self.history.starts.append((self.now, node_id, release))
         self.network.attach(node.peer_address, node, process.clock.enter)
         await node.start()
 

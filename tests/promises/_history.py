@@ -104,6 +104,7 @@ class History:
 
     :param outages: the restarts, crashes and pauses.
     :param replacements: when the leader was being replaced, or was migrating.
+    :param starts: when a voter was started, its id, and its release.
     :param floods: the calls of each flood above the capacity.
     :param problems: the kinds that any member has shown at each poll, except for a failed release that it still has.
     :param statements: the balance and the payments of each account at the end.
@@ -115,6 +116,7 @@ class History:
     runs: list[Run] = attrs.Factory(list)
     outages: list[Period] = attrs.Factory(list)
     replacements: list[Period] = attrs.Factory(list)
+    starts: list[tuple[float, int, Release]] = attrs.Factory(list)
     floods: list[list[Call]] = attrs.Factory(list)
     live_queries: list[LiveQuery] = attrs.Factory(list)
     probations: dict[Release, Probation] = attrs.Factory(dict)
