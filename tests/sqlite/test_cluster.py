@@ -447,14 +447,14 @@ class ThreadTests(TestCase):
 
         def endless(jobs: Any) -> None:
             events.append("started")
-            try:
-                jobs.db.execute(ENDLESS)
-            finally:
-                events.append("ended")
+            jobs.db.execute(ENDLESS)
 
         node, query = await self.start(self.mktemp(), release()), Jobs.look(numbered(endless))
-        await self.assertFailure(node.query(query, timeout=0.05, stale=True), zc.DeadlineExceeded)
-        await self.wait_until(lambda: "ended" in events)
+        timeout = 0.05
+        while not events:  # on a busy machine, the query can time out before it starts
+            await self.assertFailure(node.query(query, timeout=timeout, stale=True), zc.DeadlineExceeded)
+            await self.wait_until(lambda: not machine_of(node)._jobs._running)
+            timeout *= 2
         events.clear()
         reading: Deferred[Any] = self.assertFailure(node.query(query, timeout=600), zc.NodeStopped)
         await self.wait_until(lambda: events)
