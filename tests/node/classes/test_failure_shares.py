@@ -24,12 +24,17 @@ from zlayer_consensus.status import ReleaseStatus
     [(5, 4, 0), (5, 4, 0.29), (11, 9, 0), (110, 12, 0), (105, 40, 0.1), (31, 30, 0.4), (350, 271, 0.5)],
 )
 def test_release_fails_at_one_failure_more_than_is_tolerated(calls: int, tolerated: int, share: float) -> None:
-    assert [fails_too_often(calls, tolerated + more, share) for more in (0, 1)] == [False, True]
+    assert [fails_too_often(calls, tolerated + more, Sample(share, 100)) for more in (0, 1)] == [False, True]
 
 
 @pytest.mark.parametrize(("calls", "share"), [(4, 0), (5, 0.3), (1000, 1)])
 def test_all_calls_may_fail_if_they_are_few_or_have_failed_before(calls: int, share: float) -> None:
-    assert not fails_too_often(calls, calls, share)
+    assert not fails_too_often(calls, calls, Sample(share, 100))
+
+
+@pytest.mark.parametrize(("share", "calls", "expected"), [(0.5, 2, True), (1, 4, True), (0.333, 15, False)])
+def test_first_calls_may_all_fail_only_after_five_former_failures(share: float, calls: int, expected: bool) -> None:
+    assert fails_too_often(5, 5, Sample(share, calls)) == expected
 
 
 @pytest.mark.parametrize(
@@ -148,6 +153,12 @@ class FieldsTests(DeployTestCase):
         new = self.deploy(2, "bug")
         self.failures([new.propose(Account.deposit(1)) for _ in range(40)])
         self.assertIn("in 31 of 31 calls", self.failure_of(new))
+
+    def test_single_former_failure_does_not_excuse_a_method_that_always_fails(self) -> None:
+        self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0))]), 1)
+        new = self.deploy(2, "bug")
+        self.failures([new.propose(Account.deposit(1)) for _ in range(10)])
+        self.assertIn("in 5 of 5 calls", self.failure_of(new))
 
     def test_timer_counts_once_however_often_it_is_tried(self) -> None:
         new = self.deploy(2, "good")

@@ -14,17 +14,19 @@ from ._interfaces import Sample
 
 LEAST_SHARE: Final = 0.01
 _FIRST_CALLS, _FREQUENT_SHARE = 5, 0.3
-"""So many first calls must not all fail, unless at least this share has failed before."""
+"""So many first calls must not all fail, unless at least as many, and at least this share, have failed before."""
 _TOLERATED_FAILURES, _TOLERATED_FACTOR = 9, 3
 """A method may fail so many times, and beyond that so many times as often as before."""
 _ENOUGH_CALLS: Final = 100
 """With fewer calls, a share is uncertain."""
 
 
-def fails_too_often(calls: int, failures: int, former_share: float) -> bool:
+def fails_too_often(calls: int, failures: int, former: Sample) -> bool:
     """Return whether the calls of one method, from its first one on, let a release fail."""
-    share = max(former_share, LEAST_SHARE)
-    if failures == calls >= _FIRST_CALLS and share < _FREQUENT_SHARE:
+    share = max(former.share, LEAST_SHARE)
+    # A member that leads only while another one restarts may count a single call, and that may fail.
+    has_often_failed = share >= _FREQUENT_SHARE and round(share * former.calls) >= _FIRST_CALLS
+    if failures == calls >= _FIRST_CALLS and not has_often_failed:
         return True
     return failures > _TOLERATED_FAILURES + min(_TOLERATED_FACTOR * share, (share + 1) / 2) * calls
 

@@ -160,7 +160,7 @@ class Probation(Part):
             self._calls[method] += 1
             self._failures[method] += 1
             calls, failures, former = self._calls[method], self._failures[method], self._shares.get(method, Sample())
-            if self.seconds_left() is not None and fails_too_often(calls, failures, former.share):
+            if self.seconds_left() is not None and fails_too_often(calls, failures, former):
                 last = call_failed(error)
                 failure = f"{method} has failed in {failures} of {calls} calls, last with {last.exception}"
                 self._decide(self._own().id, Trial(0, failure, method, last.text))
