@@ -127,13 +127,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.programs.compat", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; by default all")
     parser.add_argument("--etcd", action="store_true", help="use etcd instead, to reproduce the recorded results")
-    parser.add_argument("--quick", action="store_true", help="leave out the parts that run one by one")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(PARTS):
         parser.error(f"no such part: {', '.join(sorted(unknown))}")
     if options.etcd and Etcd.missing():
         parser.error(Etcd.missing())
-    wanted = [name for name in PARTS if name in (options.parts or PARTS) and not (options.quick and name in ALONE)]
+    wanted = [name for name in PARTS if name in (options.parts or PARTS)]
     if options.etcd:
         wanted = [name for name in wanted if not name.endswith("-page")]  # they start our nodes
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that no node or server is left behind
