@@ -14,7 +14,8 @@ from ._interfaces import Sample
 
 LEAST_SHARE: Final = 0.01
 _FIRST_CALLS, _FREQUENT_SHARE = 5, 0.3
-"""So many first calls must not all fail, unless at least as many, and at least this share, have failed before."""
+"""A release fails if this many first calls of a method all fail, unless the method has often failed before: at least
+this many times, and in at least this share of its calls."""
 _TOLERATED_FAILURES, _TOLERATED_FACTOR = 9, 3
 """A method may fail so many times, and beyond that so many times as often as before."""
 _ENOUGH_CALLS: Final = 100
