@@ -140,6 +140,29 @@ def test_constraint_that_cannot_be_enforced_is_refused(kind: Any) -> None:
         zc.Application(taking(kind))
 
 
+class Fee(NamedTuple):
+    cents: int = Field(gt=0)
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        list[Fee],
+        make_dataclass("Fee", [("cents", int, Field(gt=0))]),
+        attrs.make_class("Fee", {"cents": attrs.field(type=int, default=Field(gt=0))}),
+    ],
+)
+def test_constraint_in_the_default_of_a_plain_class_is_refused(kind: Any) -> None:
+    with pytest.raises(TypeError, match=re.escape("Fee has Field(...) as the default of cents: write cents: Annot")):
+        zc.Application(taking(kind))
+
+
+def test_constraint_in_the_default_of_a_dataclass_of_pydantic_is_enforced() -> None:
+    app = taking(pydantic.dataclasses.dataclass(make_dataclass("Fee", [("cents", int, Field(gt=0))])))
+    with pytest.raises(ConversionError, match="greater than 0"):
+        from_json(app, {"cents": 0})
+
+
 class Payment(NamedTuple):
     cents: PositiveInt
 

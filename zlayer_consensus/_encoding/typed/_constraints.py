@@ -13,7 +13,7 @@ import msgspec
 
 from ..models import is_field_info, type_of_values, validator_of
 from ..plain import MAX_DEPTH, Problem, real, shown
-from ._declared import is_class_type, types_of_arguments, unalias
+from ._declared import defaults_of, is_class_type, types_of_arguments, unalias
 
 _NOT_CONSTRAINTS: Final = (
     *("Doc", "DocInfo", "Unit", "Discriminator", "Tag"),
@@ -73,6 +73,10 @@ def _collect_fields(classes: _Classes, seen: list[object], kind: Any) -> Any:
     origin = get_origin(kind) or kind
     if is_class_type(origin) and not hasattr(origin, "__pydantic_fields__") and kind not in seen:
         seen.append(kind)
+        for name, default in defaults_of(origin).items():
+            if is_field_info(default):
+                advice = f"write {name}: Annotated[TYPE, Field(...)]"
+                raise TypeError(f"{origin.__name__} has Field(...) as the default of {name}: {advice}")
         with suppress(NameError):  # the codec reports that
             hints = types_of_arguments(kind)
             fields = {name: _outer_constraint(hint) for name, hint in hints.items()}
