@@ -37,6 +37,12 @@ def test_first_calls_may_all_fail_only_after_five_former_failures(share: float, 
     assert fails_too_often(5, 5, Sample(share, calls)) == expected
 
 
+@pytest.mark.parametrize(("former_calls", "tolerated"), [(5, 100), (50, 900)])
+def test_few_calls_that_have_all_failed_excuse_only_so_many_more(former_calls: int, tolerated: int) -> None:
+    verdicts = [fails_too_often(calls, calls, Sample(1, former_calls)) for calls in (tolerated, tolerated + 20)]
+    assert verdicts == [False, True]
+
+
 @pytest.mark.parametrize(
     ("recorded", "reported", "is_complete", "expected"),
     [
@@ -159,6 +165,12 @@ class FieldsTests(DeployTestCase):
         new = self.deploy(2, "bug")
         self.failures([new.propose(Account.deposit(1)) for _ in range(10)])
         self.assertIn("in 5 of 5 calls", self.failure_of(new))
+
+    def test_single_former_failure_does_not_excuse_a_method_that_has_worked_only_once(self) -> None:
+        self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0))]), 1)
+        new = self.deploy(2, "good")
+        self.failures([new.propose(Account.deposit(each)) for each in [1] + [0] * 50])
+        self.assertIn("in 40 of 41 calls", self.failure_of(new))
 
     def test_timer_counts_once_however_often_it_is_tried(self) -> None:
         new = self.deploy(2, "good")

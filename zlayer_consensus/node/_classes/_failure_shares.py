@@ -29,6 +29,9 @@ def fails_too_often(calls: int, failures: int, former: Sample) -> bool:
     has_often_failed = share >= _FREQUENT_SHARE and round(share * former.calls) >= _FIRST_CALLS
     if failures == calls >= _FIRST_CALLS and not has_often_failed:
         return True
+    if former.calls < _ENOUGH_CALLS:
+        # The next call might have worked. Without it, a single former failure would excuse any number of them.
+        share = max(former.share * former.calls / (former.calls + 1), LEAST_SHARE)
     return failures > _TOLERATED_FAILURES + min(_TOLERATED_FACTOR * share, (share + 1) / 2) * calls
 
 
