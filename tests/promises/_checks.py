@@ -151,9 +151,11 @@ def _good_release(history: History, release: Release, probation: Probation) -> I
 
 
 def _may_have_to_lead(history: History, release: Release, time: float) -> bool:
-    """Return whether a member is missing, or no voter has another release."""
+    """Return whether a member is missing, or no voter has another release, apart from older ones that have failed."""
     releases = {at: each for started, at, each in history.starts if started <= time}
-    return _meets(history.outages, time - 2, time) or set(releases.values()) == {release}
+    failed = {each for each, probation in history.probations.items() if probation.failure}
+    others = set(releases.values()) - {each for each in failed if each.number < release.number}
+    return _meets(history.outages, time - 2, time) or others == {release}
 
 
 def _bad_release(history: History, release: Release, probation: Probation) -> Iterator[Violation]:

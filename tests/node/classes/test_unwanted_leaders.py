@@ -119,6 +119,14 @@ class FieldsTests(DeployTestCase):
         self.install(3, "cents")
         self.assertEqual(self.ready(), [1, 3])
 
+    def test_newer_of_two_failed_releases_leads_until_the_older_one_is_accepted(self) -> None:
+        self.deploy_a_bug(2, "cents")
+        newer = self.deploy_a_bug(3, "cents", "second")
+        self.cluster.run(6, step=0.1)
+        self.assertTrue(newer.is_leader)
+        older = self.install(2, "bug", "cents", probation=0)
+        self.cluster.until(lambda: older.is_leader)
+
     def test_advice_is_to_go_forward_until_a_release_with_the_migration_has_passed(self) -> None:
         def remedy_after_bug(*traits: str) -> str:
             problems = self.deploy_a_bug(2, *traits).metrics().problems
