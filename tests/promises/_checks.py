@@ -150,12 +150,21 @@ def _good_release(history: History, release: Release, probation: Probation) -> I
             yield Violation(3, "a good release fails", probation.period.end + 1, text)
 
 
+def _releases_of_voters(history: History, time: float) -> set[Release]:
+    return set({at: each for started, at, each in history.starts if started <= time}.values())
+
+
 def _may_have_to_lead(history: History, release: Release, time: float) -> bool:
     """Return whether a member is missing, or no voter has another release, apart from older ones that have failed."""
-    releases = {at: each for started, at, each in history.starts if started <= time}
     failed = {each for each, probation in history.probations.items() if probation.failure}
-    others = set(releases.values()) - {each for each in failed if each.number < release.number}
+    others = _releases_of_voters(history, time) - {each for each in failed if each.number < release.number}
     return _meets(history.outages, time - 2, time) or others == {release}
+
+
+def _is_cut_short(history: History, release: Release, time: float) -> bool:
+    """Return whether a rollout has ended the probation. It goes on if a second member leads, and so becomes ready."""
+    leaders = {each.at for each in history.runs if each.release == release and each.is_at_leader and each.time <= time}
+    return len(leaders) > 1 and _releases_of_voters(history, time) == {release}
 
 
 def _bad_release(history: History, release: Release, probation: Probation) -> Iterator[Violation]:
@@ -169,7 +178,7 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
     needed = 10 if share < 0.3 else 40
     due = counted[needed - 1] if share <= 0.5 and len(counted) >= needed else inf
     if not probation.failure:
-        if due < probation.period.start + 28:
+        if due < probation.period.start + 28 and not _is_cut_short(history, release, due):
             yield Violation(3, "a bad release passes", due, f"{release}, after {len(counted)} failures")
         return
     watched = [each.period.end for each in history.live_queries if f"release {release.number} " in each.error]
