@@ -206,7 +206,7 @@ class Members:
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
                     self._silence = min(allowed, silence) if is_query else allowed
                 return results[0]
-            self._refused(url, request, attempts.refused(url, response))
+            self._refused(url, request, attempts, end, attempts.refused(url, response))
 
     def _overload_for(self, request: Request, attempts: _Attempts, end: float) -> Overloaded | None:
         """Return the error for a command that has too little time left to get a reply from an overloaded cluster.
@@ -302,10 +302,15 @@ class Members:
         )
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
-    def _refused(self, url: str, request: Request, error: ConsensusError) -> None:
+    def _refused(self, url: str, request: Request, attempts: _Attempts, end: float, error: ConsensusError) -> None:
         """Note an overload, avoid nodes of other clusters, and switch to the leader that a node has named."""
         if isinstance(error, Overloaded) and request.call_timeout:
-            self._overloaded = error, self._driver.seconds()
+            now = self._driver.seconds()
+            self._overloaded = error, now
+            # The leader knows only the time of the attempt, and would refuse it for as long as its queue is longer.
+            # Half of the rest is kept for another member, in case this one hangs.
+            if 2 * attempts.silence <= (end - now) / 2:
+                attempts.silence *= 2
         elif isinstance(error, WrongCluster):
             self.avoid(url)
         elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
