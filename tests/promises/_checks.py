@@ -9,6 +9,8 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
+from zlayer_consensus._callers.waiting import reply_margin
+
 from ._application import SCHEDULE_SECONDS, Release
 from ._history import CLIENT, QUERIES, Call, History, Period, Probation, Run, Violation, caller_name
 
@@ -206,13 +208,19 @@ def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
     ]
 
 
+def _is_near_miss(run: Run, call: Call) -> bool:
+    """Return whether a call has run just before its end. For another caller, the leader reserves time for the reply."""
+    reserved = 0 if run.at == call.at else reply_margin(call.timeout)
+    return 0 < call.ended - run.time < call.seconds + _COMMIT_SECONDS + reserved
+
+
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call.
 
     The leader only estimates what it can run in time, so one call in 500 may also be on its way to the log at its end.
     """
     runs = [(run.time, history.calls[run.id - 1]) for run in history.runs if run.id > 0]
-    near_misses = {each.id for time, each in runs if 0 < each.ended - time < each.seconds + _COMMIT_SECONDS}
+    near_misses = {run.id for run in history.runs if run.id > 0 and _is_near_miss(run, history.calls[run.id - 1])}
     allowed = len(runs) // 500
     for call in history.calls:
         span = call.started, call.ended
