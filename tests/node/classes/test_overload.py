@@ -122,6 +122,18 @@ class OverloadTests(ClassTestCase):
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
         self.assertEqual(self.outcomes(calls), {"ok": 50})
 
+    def test_ordered_call_is_refused_in_time_behind_a_burst_at_a_follower_that_was_idle(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = [self.follower.propose(Work.run(0.1), timeout=60) for _ in range(50)]
+        self.cluster.error(self.follower.propose(Work.run(0), timeout=2), Overloaded)
+        self.assertEqual(self.outcomes(calls), {"ok": 50})
+
+    def test_result_of_an_ordered_call_does_not_wait_for_a_burst_with_more_time(self) -> None:
+        self.propose(Work.run(0), self.follower)
+        calls = [self.follower.propose(Work.run(0), timeout=2)]
+        calls += [self.follower.propose(Work.run(0.1), timeout=60) for _ in range(50)]
+        self.assertEqual(self.outcomes(calls), {"ok": 51})
+
     def test_lost_reply_does_not_hold_up_ordered_calls_whose_timeouts_alternate(self) -> None:
         self.propose(Work.run(0), self.follower)
         link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))

@@ -359,13 +359,13 @@ class ForwardClient(Part):
     def _send_batch(self, leader_id: int, now: float, unanswered: list[_Sent]) -> None:
         """Send the next batch; to a slow leader in groups, so that no reply waits for calls with much more time."""
         batch, wait = self._next_batch(), self._expected_wait(unanswered, now)
-        is_slow, may_divide = wait > _SLOW_SECONDS, len(unanswered) < _MANY_REQUESTS
-        if is_slow:
+        may_be_slow = wait > _SLOW_SECONDS or len(batch) >= _BURST
+        may_divide = len(unanswered) < _MANY_REQUESTS
+        if may_be_slow:
             end = _end_of_batch(batch, now, wait, may_divide)
             self._waiting.extendleft(reversed(batch[end:]))
             del batch[end:]
-        may_take_long = is_slow or unanswered or len(batch) >= _BURST
-        groups = _by_deadline(batch, now) if may_divide and may_take_long else [batch]
+        groups = _by_deadline(batch, now) if may_divide and (may_be_slow or unanswered) else [batch]
         requests = [_Sent(leader_id, self._core.term, each, now) for each in groups]
         self._in_flight |= dict.fromkeys(requests)
         for sent in requests:
@@ -542,11 +542,12 @@ def _end_of_batch(batch: list[Proposal], now: float, wait: float, may_divide: bo
     """Return the position from which proposals are left for later batches.
 
     Those that must share a request need close deadlines. Otherwise the leader's refusal of one would wait for the
-    result of another, and its outcome would be unknown. But each further batch is held back, and together they may add
-    no more than the ``wait`` for a result.
+    result of another, and its outcome would be unknown. But each further batch is held back. So a burst is divided at
+    one position at most. Behind a queue, the further batches together may add as much as the ``wait`` for a result.
     """
-    shortest = min(each.deadline for each in batch) - now
-    if wait < min(_QUEUE_SECONDS, _LONGEST_WAIT * shortest):
+    deadlines = list(map(attrgetter("deadline"), batch))
+    shortest = min(deadlines) - now
+    if max(deadlines) - now <= (1 + _SPREAD) * shortest:
         return len(batch)
     ends, least, most = list[int](), math.inf, -math.inf
     for position, proposal in enumerate(batch):
@@ -556,7 +557,10 @@ def _end_of_batch(batch: list[Proposal], now: float, wait: float, may_divide: bo
             if most > (1 + _SPREAD) * least:
                 ends.append(position)
                 least = most = left
-    return ends[0] if ends and len(ends) * _HOLD * shortest < wait else len(batch)
+    has_queue = wait >= min(_QUEUE_SECONDS, _LONGEST_WAIT * shortest)
+    if ends and has_queue and len(ends) * _HOLD * shortest < wait:
+        return ends[0]
+    return ends[0] if len(ends) == 1 and len(batch) >= _BURST else len(batch)
 
 
 def _by_deadline(batch: list[Proposal], now: float) -> list[list[Proposal]]:
