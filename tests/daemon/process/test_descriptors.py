@@ -6,6 +6,7 @@ import os
 import resource
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -24,6 +25,7 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.storage.log_store import entry
 from tests.kits.system import TWISTD
 from tests.kits.web.site import SiteTestCase
+from zlayer_consensus._bridge.reactor import private_reactor
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.kv import KeyValueClient
@@ -36,15 +38,30 @@ FILES = resource.RLIMIT_NOFILE
 
 class DescriptorTestCase(SynchronousTestCase):
     def setUp(self) -> None:
-        self.limits = resource.getrlimit(FILES)
+        super().setUp()
+        self.pause_private_reactor()
+        self.file_limits = resource.getrlimit(FILES)
         self.addCleanup(self.allow)
+
+    def pause_private_reactor(self) -> None:
+        """Its thread outlives the tests that use it, and ``poll`` fails with more descriptors than the limit allows."""
+        paused, ended = threading.Event(), threading.Event()
+        self.addCleanup(ended.set)
+
+        def pause() -> None:
+            paused.set()
+            ended.wait()
+
+        private = private_reactor()
+        private.call(lambda: private.post(pause))
+        paused.wait()
 
     def forbid(self) -> None:
         """Prevent this process from opening any more descriptors."""
-        resource.setrlimit(FILES, (0, self.limits[1]))
+        resource.setrlimit(FILES, (0, self.file_limits[1]))
 
     def allow(self) -> None:
-        resource.setrlimit(FILES, self.limits)
+        resource.setrlimit(FILES, self.file_limits)
 
 
 class FileTests(DescriptorTestCase):
@@ -158,28 +175,26 @@ class PeerTests(DescriptorTestCase, TestCase):
         self.assertIn("Too many open files", caught.exception.reason)
 
 
-class BodyTests(SiteTestCase):
+class BodyTests(DescriptorTestCase, SiteTestCase):
     def test_large_request_body_needs_no_file_descriptor(self) -> None:
-        limits = resource.getrlimit(FILES)
-        self.addCleanup(resource.setrlimit, FILES, limits)
         self.channel.dataReceived(b"POST /large HTTP/1.1\r\nHost: x\r\nContent-Length: 6000000\r\n\r\n")
-        resource.setrlimit(FILES, (0, limits[1]))
+        self.forbid()
         self.channel.dataReceived(bytes(6_000_000))
-        resource.setrlimit(FILES, limits)
+        self.allow()
         self.assertEqual(self.echo.seen, [bytes(6_000_000)])
         self.wire.loseConnection()
 
 
 class LimitTests(DescriptorTestCase):
     def test_soft_descriptor_limit_is_raised_to_the_hard_limit_up_to_65536(self) -> None:
-        resource.setrlimit(FILES, (100, self.limits[1]))
+        resource.setrlimit(FILES, (100, self.file_limits[1]))
         usable = raise_descriptor_limit(Clock())
-        self.assertEqual(usable, min(self.limits[1], 65_536))
-        self.assertEqual(resource.getrlimit(FILES), (usable, self.limits[1]))
+        self.assertEqual(usable, min(self.file_limits[1], 65_536))
+        self.assertEqual(resource.getrlimit(FILES), (usable, self.file_limits[1]))
 
     def test_descriptor_limit_is_1024_with_the_select_reactor(self) -> None:
         select: Any = object.__new__(SelectReactor)
-        resource.setrlimit(FILES, (500, self.limits[1]))
+        resource.setrlimit(FILES, (500, self.file_limits[1]))
         self.assertEqual(raise_descriptor_limit(select), 1024)
         self.assertEqual(resource.getrlimit(FILES)[0], 1024)
         self.allow()
