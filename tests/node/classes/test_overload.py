@@ -264,6 +264,19 @@ class OverloadTests(ClassTestCase):
         self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(200)]), {"ok": 200})
         self.assertLessEqual(self.leader.metrics().last.index - before, 2)
 
+    def test_result_of_a_call_with_little_time_does_not_wait_for_a_slow_one_behind_it(self) -> None:
+        for _ in range(5):
+            self.propose(Work.run(1))
+        urgent = self.leader.propose(Work.enqueue(0), timeout=0.5)
+        self.assertEqual(self.outcomes([urgent, self.leader.propose(Work.run(1))]), {"ok": 2})
+
+    def test_call_with_enough_time_shares_its_entry_with_a_slow_one_behind_it(self) -> None:
+        for _ in range(5):
+            self.propose(Work.run(1))
+        before = self.leader.metrics().last.index
+        self.outcomes([self.leader.propose(Work.enqueue(0)), self.leader.propose(Work.run(1))])
+        self.assertEqual(self.leader.metrics().last.index - before, 1)
+
     def test_call_that_times_out_behind_a_slow_one_in_its_batch_is_known_not_to_have_run(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = [self.follower.propose(Work.run(seconds), timeout=1, retry=False) for seconds in (2, 0)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable
-from itertools import chain
+from itertools import chain, islice
 from math import inf
 from statistics import median
 from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
@@ -17,6 +17,7 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import TOO_MANY_COMMANDS, ProblemKind
 from .._execution._proposal import Proposal
+from ._batch import SLICE_SECONDS
 
 TASK_COMMANDS: Final = (f"{OWN_PREFIX}start_task", f"{OWN_PREFIX}end_task")
 _SAMPLES: Final = 5
@@ -104,9 +105,12 @@ class Backlog(Part, ABC, Generic[_Call]):
             self._refuse_late(now, waited)
         self._examined_at = now
 
+    def _costs(self, now: float) -> dict[str, float]:
+        """Return the estimated seconds for a call of each method that has run lately."""
+        return {method: median(each) for method, each in self._samples.items() if now <= self._recent_until[method]}
+
     def _refuse_late(self, now: float, waited: float) -> None:
-        costs = {method: median(each) for method, each in self._samples.items() if now <= self._recent_until[method]}
-        running = list(self._running())
+        costs, running = self._costs(now), list(self._running())
         free_at = now + sum(costs.get(self._method_of(each), 0) for each in running) / self._threads
         # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
         front, late = list[_Call](), list[_Call]()
@@ -177,6 +181,24 @@ class CommandBacklog(Backlog[Proposal]):
         admitted = [self.of_tasks.popleft() for _ in range(min(most, len(self.of_tasks)))]
         self.queue.extendleft(reversed(admitted))
         return len(admitted)
+
+    def batch_limit(self, now: float, most: int) -> int:
+        """Return how many commands the next batch may take, ``most`` at most.
+
+        A batch is appended only when its last call has ended. So it ends before a slow call that would make an earlier
+        one late. Quick calls never end it, because small batches would add to an overload.
+        """
+        if len(self.queue) < 2:
+            return most
+        slow = {method: cost for method, cost in self._costs(now).items() if cost >= SLICE_SECONDS}
+        if not slow:
+            return most
+        due = inf
+        for position, call in enumerate(islice((each for each in self.queue if not each.called), most)):
+            if (method := self._method_of(call)) in slow and now + slow[method] > due:
+                return position
+            due = min(due, call.submitted_at + _LATER * call.timeout)
+        return most
 
     def take_all(self) -> deque[Proposal]:
         """Remove and return all commands."""

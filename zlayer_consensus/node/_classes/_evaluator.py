@@ -228,7 +228,8 @@ class Evaluator(Part):
         taken: set[tuple[int, int]] = set()
         highest, sessions = self.draft.highest.copy(), self._state.sessions
         full, most = self._space.refusal(), self._node.chunk_sizes.batch_entries
-        limit = min(most, self._batch_size + self._backlog.admit_tasks(self._clock.seconds(), most))
+        now = self._clock.seconds()
+        limit = self._backlog.batch_limit(now, min(most, self._batch_size + self._backlog.admit_tasks(now, most)))
         decoded, has_check = 0, self._command_check.exists
         while self._backlog.queue and len(calls) < limit and decoded < DECODED_PER_TURN:
             if self._slow and self._must_decode(self._backlog.queue[0]):
