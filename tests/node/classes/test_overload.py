@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass
 from math import inf
+from random import Random
 from typing import Any
 
 from twisted.internet.defer import Deferred, gatherResults
@@ -14,6 +15,7 @@ from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from zlayer_consensus.errors import DeadlineExceeded, Overloaded
 from zlayer_consensus.replicated._draft import Draft
+from zlayer_consensus.sqlite import ReplicatedDatabase
 
 RUNS: list[float] = []
 
@@ -43,6 +45,15 @@ class Work(zc.Replicated):
     def count(self, seconds: float = 0) -> int:
         spend(seconds)
         return self.done
+
+
+class Database(ReplicatedDatabase):
+    migrations = {"tables": "CREATE TABLE runs (id INTEGER PRIMARY KEY)"}
+
+    @zc.command
+    def run(self, seconds: float) -> None:
+        spend(seconds)
+        self.db.execute("INSERT INTO runs DEFAULT VALUES")
 
 
 class OverloadTests(ClassTestCase):
@@ -304,3 +315,17 @@ class OverloadTests(ClassTestCase):
     def test_commands_behind_one_that_reaches_the_time_limit_run(self) -> None:
         calls = [self.leader.propose(Work.run(seconds), retry=False) for seconds in [inf, *[0] * 40]]
         self.assertEqual(self.outcomes(calls), {"CallFailed": 1, "ok": 40})
+
+
+class DatabaseTests(ClassTestCase):
+    def test_quick_commands_go_on_under_overload_although_each_batch_takes_a_long_round_trip(self) -> None:
+        leader, random = self.start(Database, 1, 2, 3), Random(3)
+        self.cluster.network.default.delay = (0.08, 0.12)
+        succeeded = Counter[int]()
+        for step in range(2000):
+            for _ in range(random.randrange(3)):
+                call = leader.propose(Database.run(random.uniform(0.0015, 0.0045)), timeout=2)
+                _ = call.addCallbacks(lambda _, period=step // 400: succeeded.update([period]), lambda _: None)
+            self.cluster.run(0.01, step=0.0025)
+        self.cluster.run(2)
+        self.assertGreater(min(succeeded[each] for each in range(5)), max(succeeded.values()) / 3, succeeded)

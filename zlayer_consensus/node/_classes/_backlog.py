@@ -17,7 +17,6 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import TOO_MANY_COMMANDS, ProblemKind
 from .._execution._proposal import Proposal
-from ._batch import SLICE_SECONDS
 
 TASK_COMMANDS: Final = (f"{OWN_PREFIX}start_task", f"{OWN_PREFIX}end_task")
 _SAMPLES: Final = 5
@@ -105,12 +104,9 @@ class Backlog(Part, ABC, Generic[_Call]):
             self._refuse_late(now, waited)
         self._examined_at = now
 
-    def _costs(self, now: float) -> dict[str, float]:
-        """Return the estimated seconds for a call of each method that has run lately."""
-        return {method: median(each) for method, each in self._samples.items() if now <= self._recent_until[method]}
-
     def _refuse_late(self, now: float, waited: float) -> None:
-        costs, running = self._costs(now), list(self._running())
+        costs = {method: median(each) for method, each in self._samples.items() if now <= self._recent_until[method]}
+        running = list(self._running())
         free_at = now + sum(costs.get(self._method_of(each), 0) for each in running) / self._threads
         # A repetition costs nothing. It goes right behind its original, or to the front if that has left the queue.
         front, late = list[_Call](), list[_Call]()
@@ -153,6 +149,8 @@ class CommandBacklog(Backlog[Proposal]):
         self.task_seconds = 0.0
         """What those in the last batch have taken. From the next batch on, they rest for as long."""
         self._tasks_rest_until = 0.0
+        self.slow_methods: dict[str, float] = {}
+        """The seconds of a method's longest call in its last batch, if that has taken longer than a further batch."""
 
     def _method_of(self, call: Proposal) -> str:
         return method_in(call.entry.payload)
@@ -188,14 +186,11 @@ class CommandBacklog(Backlog[Proposal]):
         A batch is appended only when its last call has ended. So it ends before a slow call that would make an earlier
         one late. Quick calls never end it, because small batches would add to an overload.
         """
-        if len(self.queue) < 2:
-            return most
-        slow = {method: cost for method, cost in self._costs(now).items() if cost >= SLICE_SECONDS}
-        if not slow:
+        if not self.slow_methods:
             return most
         due = inf
         for position, call in enumerate(islice((each for each in self.queue if not each.called), most)):
-            if (method := self._method_of(call)) in slow and now + slow[method] > due:
+            if now + self.slow_methods.get(self._method_of(call), -inf) > due:
                 return position
             due = min(due, call.submitted_at + _LATER * call.timeout)
         return most

@@ -321,7 +321,7 @@ class Evaluator(Part):
         most, busy = self._node.chunk_sizes.batch_entries, sum([each.seconds for each in done])
         fitting = min(most, len(done) * max(1.0, SLICE_SECONDS / busy)) if busy else most
         self._batch_size = min(most, int(1.25 * fitting) + 1)
-        wait = (started - self._free_at) / fitting if self._free_at else 0.0
+        wait = started - self._free_at if self._free_at else 0.0
         now = self._clock.seconds()
         self._free_at = now if self._backlog.queue else 0.0
         seconds = defaultdict[str, list[float]](list)
@@ -329,7 +329,11 @@ class Evaluator(Part):
             if each.method:
                 seconds[each.method].append(each.seconds)
         for method, times in seconds.items():
-            self._backlog.measured(method, sum(times) / len(times) + wait, now)
+            self._backlog.measured(method, sum(times) / len(times) + wait / fitting, now)
+            if (longest := max(times)) >= SLICE_SECONDS and longest >= wait:
+                self._backlog.slow_methods[method] = longest
+            elif method in self._backlog.slow_methods:
+                del self._backlog.slow_methods[method]
             if method in TASK_COMMANDS:
                 self._backlog.task_seconds += sum(times)
 
