@@ -172,7 +172,7 @@ class Members:
                     raise DeadlineExceeded(failure.operation, timeout)
                 raise failure
             tried.add(url)
-            silence = attempts.silence
+            silence, extended = attempts.silence, attempts.extended
             if retry is Retry.NEVER and not self._next_member(request.member, tried):
                 attempts.silence = timeout  # no later attempt needs the time
             try:
@@ -188,10 +188,11 @@ class Members:
                 attempts.unreachable(url, error)
                 continue
             finally:
-                # If the cluster is merely slow, the next attempt needs more time than this one had.
+                # If the cluster is merely slow, the next attempt needs more time than this one had. But to double an
+                # extended one could give all that is left to a member that hangs.
                 now = self._driver.seconds()
                 allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (now - started))
-                attempts.silence = max(attempts.silence, allowed)
+                attempts.silence, attempts.extended = max(attempts.silence, 0.0 if extended else allowed), 0.0
             self._silent.pop(url, None)
             if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
@@ -206,7 +207,9 @@ class Members:
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
                     self._silence = min(allowed, silence) if is_query else allowed
                 return results[0]
-            self._refused(url, request, attempts, end, attempts.refused(url, response))
+            self._refused(url, request, answer := attempts.refused(url, response))
+            if isinstance(answer, Overloaded) and request.call_timeout:
+                attempts.extend(extended, end - now)
 
     def _overload_for(self, request: Request, attempts: _Attempts, end: float) -> Overloaded | None:
         """Return the error for a command that has too little time left to get a reply from an overloaded cluster.
@@ -225,7 +228,7 @@ class Members:
     ) -> Response:
         """Send a request to one member. If a preceding status probe returns an error, return that response."""
         attempts.is_probing = True
-        silence = attempts.silence
+        silence = max(attempts.silence, attempts.extended)
         # Silence during a long request does not indicate a failure, so check first that the member responds.
         if request is STATUS or request.is_long or not self.caller.cluster.id:
             status = await self._probe(url, silence, end - self._driver.seconds())
@@ -302,15 +305,10 @@ class Members:
         )
         return [each for each in known if self._silent.get(each, now) <= now] or known
 
-    def _refused(self, url: str, request: Request, attempts: _Attempts, end: float, error: ConsensusError) -> None:
+    def _refused(self, url: str, request: Request, error: ConsensusError) -> None:
         """Note an overload, avoid nodes of other clusters, and switch to the leader that a node has named."""
         if isinstance(error, Overloaded) and request.call_timeout:
-            now = self._driver.seconds()
-            self._overloaded = error, now
-            # The leader knows only the time of the attempt, and would refuse it for as long as its queue is longer.
-            # Half of the rest is kept for another member, in case this one hangs.
-            if 2 * attempts.silence <= (end - now) / 2:
-                attempts.silence *= 2
+            self._overloaded = error, self._driver.seconds()
         elif isinstance(error, WrongCluster):
             self.avoid(url)
         elif isinstance(error, NotLeader) and error.leader_client_address and self._discover:
@@ -373,6 +371,8 @@ class _Attempts:
     def __init__(self, retry: Retry, silence: float) -> None:
         self.silence = silence
         """Seconds of silence that end the next attempt."""
+        self.extended = 0.0
+        """More seconds than that, for the one attempt that follows a refusal; otherwise 0."""
         self.is_probing = False
         """Whether the last attempt has only requested the status."""
         self.foreign: set[str] = set()
@@ -390,6 +390,15 @@ class _Attempts:
         """Return the seconds before all members are tried again."""
         self._delays = self._delays or retry_delays()
         return max(next(self._delays), self.wait)
+
+    def extend(self, refused: float, left: float) -> None:
+        """Give the next attempt more time, because an overloaded leader refuses one that is shorter than its queue.
+
+        :param refused: what :attr:`extended` was for the refused attempt.
+        :param left: the seconds until the timeout. Half of them are kept for another member, in case this one hangs.
+        """
+        if 2 * self.silence <= left / 2:
+            self.extended = min(2 * max(self.silence, refused), left / 2)
 
     @property
     def is_in_doubt(self) -> bool:

@@ -177,20 +177,31 @@ class ClientTests(FloodTestCase, ConnectionsTestCase):
     def test_refused_command_is_repeated_while_there_is_time_for_a_reply(self) -> None:
         self.assertEqual(self.cluster.result(self.overloaded_client(0, 5).propose(Mill.grind(1), timeout=10)), 2)
 
-    def test_command_with_a_long_timeout_gets_through_a_flood_of_commands_with_shorter_ones(self) -> None:
-        def flood(seconds: int) -> None:
-            for _ in range(2 * seconds):
-                call = self.leader.propose(Mill.grind(1), timeout=10)
-                _ = call.addErrback(lambda failure: failure.trap(Overloaded))
-                self.cluster.run(0.5)
+    def keep_queue_long(self, seconds: int) -> None:
+        """Let the leader's own program keep about 7 s of commands in its queue."""
+        for _ in range(2 * seconds):
+            _ = self.leader.propose(Mill.grind(1), timeout=10).addErrback(lambda _: None)
+            self.cluster.run(0.5)
 
+    def test_command_with_a_long_timeout_gets_through_a_flood_of_commands_with_shorter_ones(self) -> None:
         client = self.client(self.leader)
         self.cluster.result(client.propose(Mill.grind(0)))
-        flood(10)
-        patient = client.propose(Mill.grind(0), timeout=60)
-        flood(15)
-        self.successResultOf(patient)
+        self.keep_queue_long(10)
+        patient = [client.propose(Mill.grind(0), timeout=each) for each in (24, 60)]
+        self.keep_queue_long(15)
+        self.successResultOf(gatherResults(patient, consumeErrors=True))
         self.cluster.run(10)
+
+    def test_command_that_waits_in_a_long_queue_has_time_for_another_member_if_the_leader_hangs(self) -> None:
+        client = self.client(self.leader, *self.cluster.followers())
+        self.cluster.result(client.propose(Mill.grind(0)))
+        self.keep_queue_long(10)
+        patient = client.propose(Mill.grind(0), timeout=30)
+        self.keep_queue_long(2)
+        self.frozen.add(self.leader.node_id)
+        self.cluster.isolate(self.leader)
+        self.cluster.run(20, step=0.05)
+        self.successResultOf(patient)
 
     def test_no_attempt_starts_near_the_timeout_even_for_a_command_that_has_waited_for_its_slot(self) -> None:
         self.patch(_caller, "_CALLS", 1)
