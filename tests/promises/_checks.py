@@ -23,6 +23,8 @@ _CRASHES: Final = ("crash", "power loss")
 _SLOW_SECONDS: Final = 0.5
 _COMMIT_SECONDS: Final = 0.1
 """A batch, a round trip and a reply, with the longest delay of any plan."""
+_MAILS_AT_ONCE: Final = 4
+"""The default ``concurrency`` of a task."""
 _AFTERMATH: Final = 1.0
 """The seconds that callers may take to find a new leader."""
 
@@ -262,7 +264,10 @@ def _floods(history: History) -> Iterator[Violation]:
 
 
 def _timers_and_tasks(history: History) -> Iterator[Violation]:
-    """6: A due timer or task starts within 15 s of the last change of the leader, and the pause of a repetition."""
+    """6: A due timer or task starts within 15 s of the last change of the leader, and the pause of a repetition.
+
+    For a task that waits for its method's ``concurrency``, that time counts from the start of the one that it follows.
+    """
     starts = defaultdict[tuple[str, int], list[float]](list)
     for run in history.runs:
         starts[run.method, run.id].append(run.time)
@@ -272,9 +277,16 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
         if (wait := max(later - earlier for earlier, later in pairwise([due, *changes, start]))) > 15 + pause:
             yield Violation(6, f"{what} is late", start, f"by {wait:.0f} s; it was due at {due:.2f}")
 
+    def held_until(mail: Call, start: float) -> float:
+        """Return the start of the mail whose place this one gets. Those that were ordered later excuse nothing."""
+        ahead = (each for each in orders if each.extra[0] == "mail" and each.started < mail.ended)
+        times = sorted(time for each in ahead for time in starts["task", -each.id] if time < start)
+        return times[-_MAILS_AT_ONCE] if len(times) >= _MAILS_AT_ONCE else 0
+
     for earlier, later in pairwise([0, *starts["schedule", 0], history.end]):
         yield from late("a schedule", earlier + SCHEDULE_SECONDS, later)
-    for call in (each for each in history.calls if each.method == "order" and each.outcome == "ok"):
+    orders = [each for each in history.calls if each.method == "order"]
+    for call in (each for each in orders if each.outcome == "ok"):
         (kind, takes), credited = call.extra, min(starts["credit", -call.id], default=history.end)
         if kind == "timer":
             yield from late("a timer", call.ended + takes, credited)
@@ -285,6 +297,8 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
         for attempt, start in enumerate(starts["task", -call.id]):
             faults = [each for each in history.outages if each.kind in _CRASHES and each.overlaps(call.started, start)]
             is_suspected = attempt > 1 and len(faults) > 1
+            if kind == "mail":
+                due = max(due, held_until(call, start))
             if not is_suspected:
                 what = "a task after a new leader" if _meets(history.replacements, due - 60, start) else "a task"
                 yield from late(what, due, start, 2**attempt - 1)
