@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import pairwise
-from math import inf
+from math import ceil, inf
 from typing import Final
 
 from zlayer_consensus._callers.waiting import reply_margin
@@ -220,10 +220,11 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call.
 
     The leader only estimates what it can run in time, so one call in 500 may also be on its way to the log at its end.
+    That share is rounded up, because calls that share an entry miss their timeouts together.
     """
     runs = [(run.time, history.calls[run.id - 1]) for run in history.runs if run.id > 0]
     near_misses = {run.id for run in history.runs if run.id > 0 and _is_near_miss(run, history.calls[run.id - 1])}
-    allowed = len(runs) // 500
+    allowed = ceil(len(runs) / 500)
     for call in history.calls:
         span = call.started, call.ended
         is_overdue = call.outcome != "lost" and call.ended > call.started + call.timeout + 0.1
