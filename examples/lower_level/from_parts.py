@@ -42,7 +42,8 @@ async def start_node(reactor, node_id):
         clock=reactor,
     )
     root = Resource()
-    root.putChild(b"raft", zc.raft_service_resource(node))
+    # Only this machine can reach the port. Real members need certificates or a token_file.
+    root.putChild(b"raft", zc.raft_service_resource(node, insecure=True))
     reactor.listenTCP(port, Site(root), interface="127.0.0.1")
     await node.start()
     return node

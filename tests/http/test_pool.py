@@ -28,7 +28,7 @@ class RelayedTestCase(TestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.service = RecordingService()
-        self.site = raft_site(self.service, reactor)
+        self.site = raft_site(self.service, reactor, insecure=True)
         tls = self.tls()
         port = reactor.listenTCP(0, tls.listen(self.site, reactor) if tls else self.site, interface="127.0.0.1")
         self.addCleanup(port.stopListening)

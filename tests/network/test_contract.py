@@ -43,7 +43,7 @@ class HttpNetworkTests(NetworkContract, TestCase):
         return HttpNetwork(reactor)
 
     async def serve(self, service: IRaftService, address: str = "") -> str:
-        site = raft_site(service, reactor)
+        site = raft_site(service, reactor, insecure=True)
         port = reactor.listenTCP(int(address.partition(":")[2] or 0), self.factory(site), interface="127.0.0.1")
         address = f"127.0.0.1:{port.getHost().port}"
         self.servers[address] = port, site

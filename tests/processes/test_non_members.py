@@ -40,7 +40,7 @@ class NonMemberTests(TestCase):
             network=self.network,
             clock=reactor,
         )
-        port = reactor.listenTCP(0, raft_site(self.node, reactor), interface="127.0.0.1")
+        port = reactor.listenTCP(0, raft_site(self.node, reactor, insecure=True), interface="127.0.0.1")
         self.addCleanup(maybeDeferred, port.stopListening)
         self.address = f"127.0.0.1:{port.getHost().port}"
         await self.node.start()

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import secrets
 from collections.abc import Callable
 from hashlib import blake2b
-from typing import Final
 from urllib.parse import quote
 
 import attrs
@@ -15,10 +13,7 @@ from twisted.logger import Logger
 from .._access.rights import ANYBODY, Principal, Right
 from ..errors import ConfigError
 from ..status import ClientRights
-from ..tls import read_secret, stamp_of
-
-_TOKEN: Final = re.compile(rb"[A-Za-z0-9._~+/-]{16,256}=*", re.ASCII)
-_BEARER: Final = b"bearer "
+from ..tls import bearer_token, read_tokens, stamp_of
 
 _log = Logger("zlayer_consensus.daemon")
 
@@ -113,9 +108,7 @@ class Clients:
             return ANYBODY
         if authorization is None:
             return self._by_certificate.get(certificate()) if self._by_certificate else None
-        if authorization[: len(_BEARER)].lower() != _BEARER:
-            return None
-        return self._by_token.get(self._digest(authorization[len(_BEARER) :].strip()))
+        return self._by_token.get(self._digest(bearer_token(authorization)))
 
     def _digest(self, token: bytes) -> bytes:
         return blake2b(token, key=self._key).digest()
@@ -161,7 +154,7 @@ class Clients:
             _log.warn("The tokens of client {name} are revoked, because {path} is empty", name=name, path=path)
 
     def _load(self, file: _TokenFile) -> None:
-        digests = [self._digest(token) for token in _tokens(file.path)]
+        digests = [self._digest(token) for token in read_tokens("token", file.path)]
         for each in digests:
             if (owner := self._by_token.get(each, file.client)) is not file.client:
                 raise ConfigError("token", file.path, f"has a token that also belongs to {owner.name}")
@@ -172,12 +165,3 @@ class Clients:
             del self._by_token[each]
         file.digests = digests
         self._by_token.update(dict.fromkeys(digests, file.client))
-
-
-def _tokens(path: str) -> set[bytes]:
-    """Read a token file."""
-    tokens = read_secret("token", path).split()
-    if len(tokens) > 2 or not all(map(_TOKEN.fullmatch, tokens)):
-        rule = "must have one or two lines, each with a token of 16 to 256 letters, digits or -._~+/"
-        raise ConfigError("token", path, rule)
-    return set(tokens)

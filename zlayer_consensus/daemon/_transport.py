@@ -132,6 +132,7 @@ class TcpTransport:
         site = raft_site(
             service,
             reactor,
+            insecure=config.peer_tls is None,  # the configuration allows that only for this machine, or on request
             connections=self._connections,
             traffic=self.traffic,
             wan=config.consensus.wan,

@@ -17,6 +17,7 @@ from .._encoding.validation import U64, matching, validate
 from .._util.node_ids import follows
 from ..errors import (
     NO_CLUSTER_YET,
+    UNAUTHENTICATED,
     ClusterMismatch,
     ConsensusError,
     InvalidMessage,
@@ -29,6 +30,7 @@ from ..errors import (
     error_classes,
 )
 from ..raft import NONCE_BYTES, OptionalId
+from ._endpoints import request_limits
 from ._interfaces import Envelope
 from ._messages import Text, Word
 
@@ -112,7 +114,12 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
             error = None
         if error is not None and not (isinstance(error, NodeRemoved) and error.node_id != envelope.sender_id):
             return error
+    if status == 413 and not code:
+        largest = max(request_limits().values())
+        message = f"a proxy in front of it limits the size of requests, and has to allow {largest >> 20} MiB"
     reason = f"{address} responded with {status}: {message}"
+    if code == UNAUTHENTICATED:
+        return PeerRefused(reason, code)
     if status in (400, 404, 405, 411, 412, 413, 415, 417, 426, 431):
         return InvalidMessage(reason)
     if status in (401, 403, 407, 421):

@@ -2,6 +2,7 @@
 
 - ``_certificate_authority``: issues and revokes certificates.
 - ``_credentials``, ``_files``, ``_chains``, ``_revocation``, ``_identity``: loading and checking them.
+- ``_tokens``: bearer tokens, which are read like keys.
 - ``_listener``, ``_client``, ``_connection``, ``_context``, ``_transports``: connections.
 """
 

@@ -11,6 +11,8 @@ from ._credentials import PeerTls as PeerTls
 from ._files import read_secret as read_secret
 from ._files import stamp_of as stamp_of
 from ._identity import speaks_for as speaks_for
+from ._tokens import bearer_token as bearer_token
+from ._tokens import read_tokens as read_tokens
 from ._transports import certified_name as certified_name
 from ._transports import is_tls_error as is_tls_error
 from ._transports import secured as secured

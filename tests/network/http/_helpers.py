@@ -46,7 +46,7 @@ class LoopbackCase(TestCase):
         self.node = RecordingService()
         root = Resource()
         self.served = Traffic()
-        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, traffic=self.served))
+        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, traffic=self.served, insecure=True))
         limits = SiteLimits(body=MAX_BODY_BYTES)
         self.site = limited_site(root, limits=limits, reactor=self.reactor)
         self.made = 0

@@ -127,7 +127,7 @@ class CallTests(LoopbackCase):
 
     async def test_address_may_have_a_path_prefix(self) -> None:
         inner, outer = Resource(), Missing()
-        inner.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
+        inner.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, insecure=True))
         outer.putChild(b"in ner", inner)
         self.address = self.listen(limited_site(outer, limits=SiteLimits(body=9999), reactor=self.reactor))
         address = self.address
@@ -393,7 +393,7 @@ class FakeAgentTests(SynchronousTestCase):
     def test_client_falls_back_to_protocol_version_of_older_peer(self) -> None:
         """In a rolling upgrade, one call is refused and the later ones use the common version."""
         node, root = RecordingService(), Resource()
-        root.putChild(b"raft", raft_service_resource(node, clock=self.clock))
+        root.putChild(b"raft", raft_service_resource(node, clock=self.clock, insecure=True))
         self.patch(_client, "PROTOCOL_VERSION", 2)
         self.patch(_client, "SUPPORTED_VERSIONS", range(1, 3))
         network = self.network(RequestTraversalAgent(root))
@@ -405,7 +405,7 @@ class FakeAgentTests(SynchronousTestCase):
 
     def test_calls_fail_if_there_is_no_common_protocol_version(self) -> None:
         root = Resource()
-        root.putChild(b"raft", raft_service_resource(RecordingService(), clock=self.clock))
+        root.putChild(b"raft", raft_service_resource(RecordingService(), clock=self.clock, insecure=True))
         self.patch(_client, "PROTOCOL_VERSION", 3)
         self.patch(_client, "SUPPORTED_VERSIONS", range(2, 4))
         network = self.network(RequestTraversalAgent(root))

@@ -99,7 +99,7 @@ class ProbeTests(TestCase):
 
     async def test_disconnect_is_reported_only_when_last_connection_closes(self) -> None:
         service, network = Service(), self.network()
-        site = raft_site(service, reactor)
+        site = raft_site(service, reactor, insecure=True)
         address = self.listen(site)
         while network.transport(address) != "stream":
             await network.call(address, ENVELOPE, REQUESTS["heartbeat"], 30)

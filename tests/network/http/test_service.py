@@ -45,7 +45,7 @@ class ServiceTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = Clock()
         self.node = FakeNode()
-        self.resource = raft_service_resource(self.node, clock=self.clock)
+        self.resource = raft_service_resource(self.node, clock=self.clock, insecure=True)
         root = Resource()
         root.putChild(b"raft", self.resource)
         self.http: Any = StubTreq(root)
@@ -115,7 +115,7 @@ class RawConnectionTests(SynchronousTestCase):
         self.node.reply = self.waiting = Deferred[RpcReply]()
         self.cancelled: list[object] = []
         root = Resource()
-        root.putChild(b"raft", raft_service_resource(self.node, clock=Clock()))
+        root.putChild(b"raft", raft_service_resource(self.node, clock=Clock(), insecure=True))
         site = Site(root, reactor=Clock())
         self.channel = site.buildProtocol(IPv4Address("TCP", "127.0.0.1", 1))
         self.transport = StringTransport()
@@ -396,7 +396,7 @@ class LogTests(ServiceTestCase):
 class LimitTests(SynchronousTestCase):
     def test_each_rpc_path_has_its_own_body_limit_and_other_paths_accept_no_body(self) -> None:
         limits = request_limits()
-        resource = raft_service_resource(FakeNode(), clock=Clock())
+        resource = raft_service_resource(FakeNode(), clock=Clock(), insecure=True)
 
         def limit(path: bytes) -> int:
             return resource.route(head_for(b"POST " + path)).body_limit

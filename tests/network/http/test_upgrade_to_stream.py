@@ -36,7 +36,7 @@ class ListenerCase(SynchronousTestCase):
         self.clock = Clock()
         self.node = FakeNode()
         self.node.reply = REPLIES["vote"]
-        self.site: Site = raft_site(self.node, self.clock)
+        self.site: Site = raft_site(self.node, self.clock, insecure=True)
         self.headers = dict(identity_headers(ENVELOPE)) | {
             b"Host": b"node:7000",
             b"Connection": b"keep-alive, Upgrade",
@@ -75,7 +75,7 @@ class ListenerTests(ListenerCase):
     def test_stock_site_refuses_streams_but_serves_post_requests(self) -> None:
         """A plain twisted.web ``Site`` responds to an upgrade request with 501, and logs nothing."""
         root = Resource()
-        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock))
+        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, insecure=True))
         self.site = Site(root, reactor=self.clock)
         with capturedLogs() as events:
             self.assertTrue(self.ask()[1].value().startswith(b"HTTP/1.1 501 "))

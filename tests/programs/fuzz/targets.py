@@ -273,7 +273,7 @@ def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callabl
     return check
 
 
-_peers = cache(lambda clock: raft_service_resource(_Peer(), clock=clock))
+_peers = cache(lambda clock: raft_service_resource(_Peer(), clock=clock, insecure=True))
 
 
 def _serve_peers(site: LimitedSite, clock: Clock) -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 import math
+import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from treq.client import HTTPClient
 from twisted.internet.defer import Deferred, fail
@@ -29,19 +30,17 @@ from ..._http import (
     make_pool,
     reason_of,
 )
-from ..._util.addresses import base_url
+from ..._util.addresses import base_url, is_loopback
 from ..._util.clock import monotonic
 from ...errors import ConsensusError, PeerUnreachable
+from ...tls import ClientTls, PeerTls
 from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
 from .._endpoints import ENDPOINTS, Endpoint
 from .._errors import MAX_ERROR_BYTES
 from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from .._stream._frames import Traffic
-from ._headers import CBOR, PROTOCOL_HEADER, STREAM, identity_headers, parse_versions
-
-if TYPE_CHECKING:
-    from ...tls import PeerTls
-
+from ._headers import CBOR, PROTOCOL_HEADER, STREAM, caller_headers, parse_versions
+from ._token import PeerToken
 
 _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0, "query": 64}
 """The traffic classes (lanes), which never share connections, and the idle connections that each keeps per peer."""
@@ -60,17 +59,17 @@ class _Peer:
         self.uri = URI.fromBytes(self.urls[STREAM].to_text().encode("ascii"))
         """Where the peer accepts streams."""
         self.version = PROTOCOL_VERSION
-        self._headers: tuple[Envelope, int, Headers] | None = None
+        self._headers: tuple[tuple[Envelope, int, bytes | None], Headers] | None = None
 
-    def headers(self, envelope: Envelope) -> Headers:
-        """Return the headers of a request; they are built again when an identity or the version changes."""
-        cached = self._headers
-        if cached is None or cached[0] != envelope or cached[1] != self.version:
-            headers = Headers({b"Content-Type": [CBOR], PROTOCOL_HEADER: [b"%d" % self.version]})
-            for name, value in identity_headers(envelope):
+    def headers(self, envelope: Envelope, authorization: bytes | None) -> Headers:
+        """Return the headers of a request; they are built again when an identity, the version or the token changes."""
+        cached, key = self._headers, (envelope, self.version, authorization)
+        if cached is None or cached[0] != key:
+            headers = Headers({b"Content-Type": [CBOR]})
+            for name, value in caller_headers(*key):
                 headers.setRawHeaders(name, [value])
-            cached = self._headers = (envelope, self.version, headers)
-        return cached[2]
+            cached = self._headers = (key, headers)
+        return cached[1]
 
     def refused_version(self, supported: bytes | None) -> None:
         """Use the newest version that both sides support, after the peer has refused ours."""
@@ -88,6 +87,9 @@ class HttpNetwork:
     appends, snapshots, and forwarded proposals each have connections of their own. The client does not follow
     redirects, keeps no cookies, and stops reading a reply that exceeds its limit.
 
+    A peer accepts calls only with a member's certificate or with the members' token, unless it is ``insecure``; see
+    :func:`~zlayer_consensus.raft_service_resource`.
+
     :param reactor: for connections and their idle timeouts.
     :param clock: for the timeouts of calls; by default the reactor.
     :param connect_timeout: seconds for making a connection, without its TLS handshake. A call that waits longer than
@@ -95,13 +97,19 @@ class HttpNetwork:
         the request is sent, the call's timeout restarts.
     :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle timeout of
         the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
-    :param tls: enables TLS for all calls, with this node's certificate. A call then reaches the intended member or
-        fails. With None, calls are neither encrypted nor authenticated.
+    :param tls: enables TLS for all calls. With a :class:`~zlayer_consensus.tls.PeerTls`, this node presents its
+        certificate, and a call reaches the intended member or fails. With a :class:`~zlayer_consensus.tls.ClientTls`,
+        the peer needs an ordinary server certificate for the host in its address, as a web site or a proxy has it.
+    :param token_file: a file with the members' token, or ``env:NAME``. Its first line is sent with each request. A
+        change takes effect within a second.
+    :param private_network: whether the token may be sent without TLS to other machines, because only members can read
+        their traffic. Otherwise such calls fail.
     :param wan: for long links, together with ``profile = "wan"``; see :doc:`/howto/regions`. Connections ask for BBR as
         their congestion control. If the system refuses, that is logged once, and they use its default.
     :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
         ``probe``),
         instead of the default with a connection pool.
+    :raises ConfigError: if ``token_file`` cannot be used.
     """
 
     def __init__(
@@ -111,7 +119,9 @@ class HttpNetwork:
         clock: IReactorTime | None = None,
         connect_timeout: float = 5.0,
         idle_timeout: float = 50.0,
-        tls: PeerTls | None = None,
+        tls: PeerTls | ClientTls | None = None,
+        token_file: str | os.PathLike[str] | None = None,
+        private_network: bool = False,
         wan: bool = False,
         agent_factory: Callable[[str], IAgent] | None = None,
     ) -> None:
@@ -127,6 +137,8 @@ class HttpNetwork:
         self._stopped = False
         self._stop_waiters: list[Deferred[None]] | None = None
         self._tls = tls
+        self._token = None if token_file is None else PeerToken(token_file, self._clock.seconds)
+        self._is_loopback_only = self._token is not None and tls is None and not private_network
         self._wan = wan
         self._idle_timeout = idle_timeout
         self._connect_timeout = connect_timeout
@@ -151,12 +163,26 @@ class HttpNetwork:
         )
         # Start the timeout first, because sending may fail immediately.
         call.start(self._clock, timeout, self._suspect)
-        call.send(self._client(call.endpoint.lane, envelope.target_name if self._tls else ""), self._reactor)
+        client = self._client(call.endpoint.lane, self._certified_as(peer, envelope))
+        call.send(client, peer.headers(envelope, self.authorization()), self._reactor)
         return call.result
 
     def transport(self, address: str) -> str:
         """Return ``http``."""
         return "http"
+
+    def authorization(self) -> bytes | None:
+        """Return the value of the header ``Authorization``, or None if there is no token.
+
+        :meta private:
+        """
+        return None if self._token is None else self._token.authorization()
+
+    def _certified_as(self, peer: _Peer, envelope: Envelope) -> str:
+        """Return the member or the host that the peer's certificate has to name."""
+        if self._tls is None:
+            return ""
+        return peer.uri.host.decode("ascii") if isinstance(self._tls, ClientTls) else envelope.target_name
 
     def _suspect(self, address: str, silent_since: float) -> None:
         """React to a dead connection. A NAT or firewall that has dropped one has usually dropped them all."""
@@ -168,6 +194,11 @@ class HttpNetwork:
         peer = self._peers.get(address)
         if peer is None:
             peer = _Peer(address, "http" if self._tls is None else "https")
+            if self._is_loopback_only and not is_loopback(address):
+                raise ValueError(
+                    "the members' token is not sent to another machine without TLS; pass tls to the network, or "
+                    "private_network=True if only members can read their traffic"
+                )
             if len(self._peers) >= _MAX_PEERS:
                 self._peers.clear()
             self._peers[address] = peer
@@ -294,12 +325,12 @@ class _Call:
             self._died(self.address, self._progressed_at)  # first, because the errback may start a new call
             self.abandon(f"no reply within {round(self._ends_at - self._progressed_at, 3):g} s")
 
-    def send(self, client: HTTPClient, reactor: Any) -> None:
+    def send(self, client: HTTPClient, headers: Headers, reactor: Any) -> None:
         """Send the request."""
         exchange: Deferred[Any] = client.request(
             "POST",
             self._peer.urls[self.endpoint.name],
-            headers=self._peer.headers(self._envelope),
+            headers=headers,
             data=self._body,
             cookies=NO_COOKIES,
             allow_redirects=False,

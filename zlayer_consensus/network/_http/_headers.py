@@ -34,6 +34,12 @@ def identity_headers(envelope: Envelope) -> tuple[tuple[bytes, bytes], ...]:
     )
 
 
+def caller_headers(envelope: Envelope, version: int, authorization: bytes | None) -> list[tuple[bytes, bytes]]:
+    """Return the headers of every request: the protocol version, the identities, and the token if there is one."""
+    token = [] if authorization is None else [(b"Authorization", authorization)]
+    return [(PROTOCOL_HEADER, b"%d" % version), *identity_headers(envelope), *token]
+
+
 def parse_identities(cluster: bytes, sender: bytes, target: bytes) -> Envelope:
     """Invert :func:`identity_headers`. The run ids are left empty, because no header carries them.
 

@@ -23,7 +23,7 @@ from twisted.web.server import NOT_DONE_YET
 
 from ..._access.admission import RefusalLog, TimeBudget
 from ..._http import Channel, Head, HttpResponse, Route, header_lines
-from ...errors import ConsensusError, PeerRefused
+from ...errors import UNAUTHENTICATED, ConsensusError, PeerRefused
 from ...raft import VoteRequest
 from ...tls import certified_name
 from .._codec import SUPPORTED_VERSIONS, Frame, decode_request, encode_reply
@@ -43,6 +43,7 @@ from ._headers import (
     identity_headers,
     parse_identities,
 )
+from ._token import REFRESH_SECONDS, PeerToken
 from ._upgrade import asks_for_stream, switch_to_stream
 
 _LABEL = rb"[A-Za-z0-9_-]{1,63}"
@@ -50,6 +51,14 @@ _HOST = re.compile(rb"(?:" + _LABEL + rb"(?:\." + _LABEL + rb")*\.?|\[[0-9A-Fa-f
 _MAX_HOST = 260
 _VERSION = re.compile(rb"[1-9][0-9]{0,3}")
 _RETRY_AFTER = {429: b"1", 503: b"1"}
+_NO_TOKEN = (
+    "the request has no member's certificate, and this node accepts no token instead: give the same "
+    "token_file to the network and to the Raft resource of every member, or use PeerTls"
+)
+_WRONG_TOKEN = (
+    "the request lacks the members' token: the first line in the token_file of the sender's network must be a line in "
+    "the token_file of this node's Raft resource"
+)
 
 _log = Logger()
 
@@ -71,6 +80,8 @@ class RpcServer:
     :param service: the node.
     :param clock: limits the rate of log lines.
     :param budget: divides the time of the event loop among all streams.
+    :param token: the members' token, which admits a caller without a member's certificate.
+    :param insecure: whether a caller needs neither.
     :param traffic: counts the bytes of requests and replies.
     :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
     """
@@ -80,6 +91,8 @@ class RpcServer:
         service: IRaftService,
         clock: IReactorTime,
         budget: TimeBudget,
+        token: PeerToken | None,
+        insecure: bool,
         traffic: Traffic | None = None,
         on_disconnect: Callable[[Envelope], object] | None = None,
     ) -> None:
@@ -88,9 +101,12 @@ class RpcServer:
         self._service = service
         self._clock = clock
         self._budget = budget
+        self._token = token
+        self._insecure = insecure
         self._limits = request_limits()
         self._frames = request_frame_limits(self._limits)
         self._refusals = RefusalLog(_log, clock.seconds)
+        self._tokenless = RefusalLog(_log, clock.seconds)
         self._connections: Counter[tuple[int, bytes]] = Counter()
         """By node id and incarnation: how many open connections the caller has used."""
 
@@ -105,7 +121,7 @@ class RpcServer:
         return Route(limit)
 
     def check_route(self, name: str, head: Head) -> None:
-        """Check that a request is for an RPC.
+        """Check that a request is authenticated, and is for an RPC.
 
         :param name: the last part of the path.
         :raises Refused: if it is not.
@@ -116,11 +132,27 @@ class RpcServer:
         if head.values(b"Origin"):
             # Without TLS, a web page could otherwise use DNS rebinding to pose as a member.
             raise Refused(403, "foreign_origin", "this is for members, not for web pages")
+        if not self._is_authenticated(head):
+            self._refuse_unless_insecure(head)
         if name not in ENDPOINTS and name != STREAM:
             raise Refused(404, "not_found", "there is no such RPC")
         method = b"GET" if name == STREAM else b"POST"
         if head.method != method:
             raise Refused(405, "method_not_allowed", f"the method must be {method.decode()}", {b"Allow": method})
+
+    def _is_authenticated(self, head: Head) -> bool:
+        """Only the connection's certificate and the token count. Behind a proxy, every caller has a local address."""
+        if certified_name(head.transport):
+            return True
+        return self._token is not None and self._token.accepts(head.header(b"authorization"))
+
+    def _refuse_unless_insecure(self, head: Head) -> None:
+        if not self._insecure:
+            reason = _NO_TOKEN if self._token is None else _WRONG_TOKEN
+            raise Refused(401, UNAUTHENTICATED, reason, {b"WWW-Authenticate": b"Bearer"})
+        if self._token is not None:  # so that the operator knows when ``insecure`` can be removed
+            text = "A request from {client} lacks the members' token, and is served only because of insecure=True"
+            self._tokenless.log(text, client=head.caller)
 
     def check_caller(self, name: str, head: Head) -> tuple[int, Envelope]:
         """Check the remaining headers of a request, and that the node admits the caller.
@@ -160,6 +192,8 @@ class RpcServer:
         stream = ServerStream(*ends, self._clock, self._budget, host, self._traffic)
         self._track(channel, caller)
         switch_to_stream(channel, version, stream)
+        if not self._insecure and not caller.sender_name:
+            stream.close_unless(partial(self._is_authenticated, head), REFRESH_SECONDS)
         return NOT_DONE_YET
 
     def _track(self, channel: Channel, caller: Envelope) -> None:
@@ -317,7 +351,7 @@ def _envelope(head: Head) -> Envelope:
         envelope = parse_identities(*values)
     except ValueError as error:
         raise Refused(400, "bad_header", str(error)) from None
-    return replace(envelope, sender_name=certified_name(head.transport))
+    return replace(envelope, sender_name=certified_name(head.transport) or None)
 
 
 def _check_identities(head: Head, frame: Frame) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -10,9 +11,11 @@ from twisted.web.resource import Resource
 
 from ..._access.admission import TimeBudget
 from ..._http import LimitedSite, SiteLimits, limited_site
+from ..._util.clock import monotonic
 from .._interfaces import Envelope, HasRaftService, IRaftService, raft_service_of
 from .._stream._frames import Traffic
 from ._server import RpcServer
+from ._token import PeerToken
 
 if TYPE_CHECKING:
     from ._resource import RpcResource
@@ -21,6 +24,8 @@ if TYPE_CHECKING:
 def raft_service_resource(
     service: HasRaftService | IRaftService,
     *,
+    token_file: str | os.PathLike[str] | None = None,
+    insecure: bool = False,
     clock: IReactorTime | None = None,
     budget: TimeBudget | None = None,
     traffic: Traffic | None = None,
@@ -32,6 +37,10 @@ def raft_service_resource(
     ``root.putChild(b"raft", raft_service_resource(node))``, which serves ``/raft/vote`` and so on. For the address
     ``http://host:port/inner`` it is the child ``raft`` of the child ``inner``.
 
+    Whoever can send these requests controls the cluster. So a request is served only if its connection has a member's
+    certificate (:class:`~zlayer_consensus.tls.PeerTls`), or if it has the members' token. Any other gets 401, also from
+    a loopback address. See :ref:`peer-token`.
+
     In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
     :func:`~zlayer_consensus.network.raft_site` also accepts streams, and does not read bodies that are too large or
     come from a caller that the node refuses.
@@ -39,10 +48,14 @@ def raft_service_resource(
     This function installs the default reactor if there is none, because Klein does so.
 
     :param service: the node, or its ``raft_service``.
-    :param clock: limits the rate of log lines; the default is the reactor.
+    :param token_file: a file with the members' token, or ``env:NAME``. Each of its one or two lines is accepted. A
+        change takes effect within a second. While the file cannot be used, no token is accepted.
+    :param insecure: whether to serve everybody, for a site that only members can reach.
+    :param clock: the reactor, which is the default, or a test clock.
     :param budget: divides the time of the event loop among all streams; by default they have their own share.
     :param traffic: counts the bytes of requests and replies.
     :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
+    :raises ConfigError: if ``token_file`` cannot be used.
     """
     # Not imported above: Klein installs the default reactor, and the application may want to choose another one.
     from ._resource import RpcResource
@@ -51,13 +64,17 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    return RpcResource(RpcServer(raft_service_of(service), clock, budget or TimeBudget(clock), traffic, on_disconnect))
+    token = None if token_file is None else PeerToken(token_file, monotonic(clock).seconds)
+    budget = budget or TimeBudget(clock)
+    return RpcResource(RpcServer(raft_service_of(service), clock, budget, token, insecure, traffic, on_disconnect))
 
 
 def raft_site(
     service: HasRaftService | IRaftService,
     reactor: Any,
     *,
+    token_file: str | os.PathLike[str] | None = None,
+    insecure: bool = False,
     connections: int = 1000,
     traffic: Traffic | None = None,
     wan: bool = False,
@@ -66,6 +83,8 @@ def raft_site(
     """Return a site that serves the peers' requests to a node and nothing else. It does not log requests.
 
     :param service: the node, or its ``raft_service``.
+    :param token_file, insecure: who is served without a member's certificate; by default nobody. See
+        :func:`~zlayer_consensus.raft_service_resource`.
     :param connections: the maximum number of connections that peers may open.
     :param traffic: counts the bytes of requests and replies.
     :param wan: whether replies are sent with BBR as TCP's congestion control, if the system allows it.
@@ -74,8 +93,15 @@ def raft_site(
     root = Resource()
     site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
     site.bbr = wan
-    budget = site.admission.budget
-    raft = raft_service_resource(service, clock=reactor, budget=budget, traffic=traffic, on_disconnect=on_disconnect)
+    raft = raft_service_resource(
+        service,
+        token_file=token_file,
+        insecure=insecure,
+        clock=reactor,
+        budget=site.admission.budget,
+        traffic=traffic,
+        on_disconnect=on_disconnect,
+    )
     root.putChild(b"raft", raft)
     site.serve(root, raft.route)
     return site

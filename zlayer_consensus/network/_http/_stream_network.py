@@ -12,6 +12,7 @@ from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from .._stream._client import ClientStream
 from .._stream._pool import MakeStream, StreamPool
 from ._client import HttpNetwork
+from ._headers import caller_headers
 from ._upgrade import ClientUpgrade
 
 
@@ -64,8 +65,8 @@ class StreamNetwork(HttpNetwork):
     async def _connect(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
         peer = self._peer(address)
         stream = make_stream(peer.version)
-        upgrade = ClientUpgrade(peer.uri, envelope, peer.version, stream)
-        endpoints = self._endpoints.towards(envelope.target_name if self._tls else "")
+        upgrade = ClientUpgrade(peer.uri, caller_headers(envelope, peer.version, self.authorization()), stream)
+        endpoints = self._endpoints.towards(self._certified_as(peer, envelope))
         await endpoints.endpointForURI(peer.uri).connect(Factory.forProtocol(lambda: upgrade))
         await upgrade.accepted
         return stream

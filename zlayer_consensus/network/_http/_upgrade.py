@@ -5,6 +5,7 @@ Both sides are here. The rest of the connection belongs to :mod:`zlayer_consensu
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred
@@ -14,10 +15,9 @@ from twisted.python.failure import Failure
 from twisted.web.client import URI
 
 from ..._http import Channel, Head
-from .._interfaces import Envelope
 from .._stream._client import ClientStream
 from .._stream._server import ServerStream
-from ._headers import PROTOCOL_HEADER, identity_headers
+from ._headers import PROTOCOL_HEADER
 
 _TOKEN: Final = b"zlayer-raft"
 _MAX_HEAD: Final = 16 << 10
@@ -43,17 +43,16 @@ class ClientUpgrade(Protocol):
     ``accepted`` fires when the stream is open, or fails with the reason. Cancelling it closes the connection.
 
     :param uri: where the peer accepts streams.
-    :param envelope, version: those of the stream.
+    :param headers: those that identify the caller.
     """
 
-    def __init__(self, uri: URI, envelope: Envelope, version: int, stream: ClientStream) -> None:
+    def __init__(self, uri: URI, headers: Iterable[tuple[bytes, bytes]], stream: ClientStream) -> None:
         lines = [
             b"GET %b HTTP/1.1" % uri.originForm,
             b"Host: %b" % uri.netloc,
             b"Connection: Upgrade",
             b"Upgrade: %b" % _TOKEN,
-            b"%b: %d" % (PROTOCOL_HEADER, version),
-            *(b"%b: %b" % header for header in identity_headers(envelope)),
+            *(b"%b: %b" % header for header in headers),
         ]
         self.accepted: Deferred[None] = Deferred(self._abort)
         self._request = b"\r\n".join([*lines, b"", b""])

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred, gatherResults, succeed
 from twisted.internet.interfaces import IDelayedCall
 from zope.interface import implementer
 
 from ...errors import ConfigError
+from ...tls import PeerTls
 from .._endpoints import ENDPOINT_OF
 from .._http._headers import identity_headers
 from .._http._stream_network import StreamNetwork
@@ -19,10 +20,6 @@ from .._stream._pool import MakeStream, StreamPool
 from ._aioquic import Quic
 from ._connection import Connection
 from ._port import Port
-
-if TYPE_CHECKING:
-    from ...tls import PeerTls
-
 
 _LANES: Final = ("control", "append", "forward")
 """Snapshots stay on TCP, which takes far less CPU time for them. A probe asks whether the TCP port is closed."""
@@ -39,14 +36,14 @@ class QuicNetwork(StreamNetwork):
 
     One TCP connection to the peer stays open, because only its end shows at once that a process has died.
 
-    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`, but ``tls`` is required.
+    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`, but ``tls`` has to be a ``PeerTls``.
 
-    :raises ConfigError: if ``tls`` is None.
+    :raises ConfigError: if it is not.
     """
 
     def __init__(self, reactor: Any, *, tls: PeerTls | None, **settings: Any) -> None:
-        if tls is None:
-            raise ConfigError("tls", tls, "is required, because there is no QUIC without TLS")
+        if not isinstance(tls, PeerTls):
+            raise ConfigError("tls", tls, "must be a PeerTls, because there is no QUIC without TLS")
         super().__init__(reactor, tls=tls, **settings)
         self._peer_tls = tls
         self._quic = StreamPool(

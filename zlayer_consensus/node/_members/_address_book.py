@@ -10,7 +10,15 @@ from twisted.internet.defer import Deferred, DeferredList
 
 from ..._util.backoff import backoff
 from ..._util.node_ids import GENERATION, follows
-from ...errors import ClusterMismatch, ConsensusError, MembershipRefused, NotLeader, PeerRefused, PeerUnreachable
+from ...errors import (
+    UNAUTHENTICATED,
+    ClusterMismatch,
+    ConsensusError,
+    MembershipRefused,
+    NotLeader,
+    PeerRefused,
+    PeerUnreachable,
+)
 from ...network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ...raft import Member, Membership, RaftCore, Role
 from ...storage import ILogStore
@@ -275,6 +283,8 @@ class AddressBook(Part):
         except ClusterMismatch as error:
             raise _wrong_node(f"a node of another cluster ({error.expected})", node_id, address) from error
         except PeerRefused as error:
+            if error.refusal == UNAUTHENTICATED:
+                raise MembershipRefused("unreachable", f"node {node_id} refuses this node: {error.detail}") from error
             who = f"something other than a node's peer listener ({error.detail})"
             raise _wrong_node(who, node_id, address) from error
         except ConsensusError as error:

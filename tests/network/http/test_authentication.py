@@ -1,0 +1,230 @@
+"""Who may call the Raft routes: a member with its certificate or with the token, and others only if that is chosen."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from treq.client import HTTPClient
+from twisted.internet import reactor as _reactor
+from twisted.internet import ssl
+from twisted.internet.defer import Deferred
+from twisted.internet.task import Clock, deferLater
+from twisted.protocols.policies import WrappingFactory
+from twisted.protocols.tls import TLSMemoryBIOFactory
+from twisted.trial.unittest import TestCase
+from twisted.web.client import Agent
+from twisted.web.resource import Resource
+from twisted.web.server import Site
+
+from tests.kits.network import pki
+from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.network.http._helpers import GRANTED, FakeNode, Peer, http_response
+from zlayer_consensus.errors import ConfigError, InvalidMessage, PeerRefused, PeerUnreachable
+from zlayer_consensus.network import HttpNetwork, StreamNetwork, raft_service_resource, raft_site, request_limits
+from zlayer_consensus.raft import LogId, VoteRequest
+from zlayer_consensus.testing._contracts._log_store import refused
+from zlayer_consensus.testing._contracts._network import ENVELOPE
+from zlayer_consensus.tls import ClientTls, PeerTls
+
+reactor: Any = _reactor
+
+OLD, NEW = "correct-horse-battery-staple", "another-horse-battery-staple"
+VOTE = VoteRequest(5, LogId(1, 1), 3)
+
+
+class AuthenticationCase(TestCase):
+    timeout = 30
+
+    def setUp(self) -> None:
+        temporary = tempfile.TemporaryDirectory()
+        self.addCleanup(temporary.cleanup)
+        self.directory = Path(temporary.name)
+        self.clock, self.node = Clock(), FakeNode()
+        self.lines = log_lines(self)
+        self.file = self.token_file("server", OLD)
+        self.authority = pki.issue("ca", None)
+
+    def token_file(self, name: str, *tokens: str) -> Path:
+        path = self.directory / name
+        path.touch(0o600)
+        path.write_text("".join(f"{each}\n" for each in tokens))
+        return path
+
+    def certificate(self, name: str) -> tuple[str, str, str]:
+        return pki.write(self.directory / name, [pki.issue(name, self.authority)], [self.authority])
+
+    def site(self, **options: Any) -> Site:
+        root = Resource()
+        root.putChild(b"raft", raft_service_resource(self.node, clock=self.clock, **options))
+        return Site(root, timeout=None)
+
+    def with_own_tls(self, site: Site) -> TLSMemoryBIOFactory:
+        """Serve a site with an ordinary certificate for ``localhost``."""
+        certificate, key, _ = self.certificate("node-web")
+        own = ssl.PrivateCertificate.loadPEM(Path(key).read_text() + Path(certificate).read_text())
+        return TLSMemoryBIOFactory(own.options(), False, site)
+
+    def listen(self, factory: Any, host: str = "127.0.0.1") -> str:
+        counted = WrappingFactory(factory)
+        port = reactor.listenTCP(0, counted, interface="127.0.0.1")
+
+        async def close() -> None:
+            await port.stopListening()
+            for each in list(counted.protocols):
+                each.transport.abortConnection()
+            while counted.protocols:
+                await deferLater(reactor, 0.001)
+
+        self.addCleanup(lambda: Deferred.fromCoroutine(close()))
+        return f"{host}:{port.getHost().port}"
+
+    def network(self, *tokens: str, kind: type[HttpNetwork] = HttpNetwork, **options: Any) -> HttpNetwork:
+        file = self.token_file("client", *tokens) if tokens else None
+        network = kind(reactor, clock=self.clock, token_file=file, **options)
+        self.addCleanup(network.stop)
+        return network
+
+    async def assert_served(self, network: HttpNetwork, address: str) -> None:
+        self.assertEqual(await network.call(address, ENVELOPE, VOTE, 1000), GRANTED)
+
+    async def assert_refused(self, network: HttpNetwork, address: str) -> str:
+        before = len(self.node.asked)
+        error = await refused(self, PeerRefused, network.call(address, ENVELOPE, VOTE, 1000))
+        self.assertIn("responded with 401", str(error))
+        self.assertEqual(len(self.node.asked), before)
+        return str(error)
+
+
+class RouteTests(AuthenticationCase):
+    async def test_every_route_refuses_a_caller_without_credentials(self) -> None:
+        headers: Any = {"X-Forwarded-For": "127.0.0.1", "X-Forwarded-Proto": "https", "X-SSL-Client-Verify": "SUCCESS"}
+        for file in (None, self.file):
+            for site in (self.site(token_file=file), raft_site(self.node, self.clock, token_file=file)):
+                address = self.listen(site)
+                for method, name in [*(("POST", each) for each in request_limits()), ("GET", "stream")]:
+                    url = f"http://{address}/raft/{name}"
+                    response: Any = await HTTPClient(Agent(reactor)).request(method, url, headers=headers)
+                    await response.content()
+                    self.assertEqual(response.code, 401, name)
+                    self.assertEqual(response.headers.getRawHeaders("WWW-Authenticate"), ["Bearer"])
+        self.assertEqual(self.node.asked, [])
+
+    async def test_both_sides_learn_the_remedy_and_the_log_is_limited(self) -> None:
+        network = self.network()
+        sites = {"give the same token_file": self.site(), "the first line": self.site(token_file=self.file)}
+        for remedy, site in sites.items():
+            address = self.listen(site)
+            for _ in range(20):
+                self.assertIn(remedy, await self.assert_refused(network, address))
+            self.assertEqual(sum(remedy in line for line in self.lines), 1)
+
+    async def test_token_is_served_and_another_one_is_not(self) -> None:
+        address = self.listen(self.site(token_file=self.file))
+        await self.assert_served(self.network(OLD), address)
+        for wrong in (NEW, OLD[:-1], OLD + "x"):
+            self.assertNotIn(wrong, await self.assert_refused(self.network(wrong), address))
+        self.assertNotIn("battery", "".join(self.lines))
+
+    async def test_insecure_site_serves_everybody_and_reports_who_lacks_the_token(self) -> None:
+        address = self.listen(self.site(token_file=self.file, insecure=True))
+        await self.assert_served(self.network(OLD), address)
+        self.assertFalse([line for line in self.lines if "insecure" in line])
+        await self.assert_served(self.network(), address)
+        self.assertTrue([line for line in self.lines if "is served only because of insecure=True" in line])
+
+    async def test_certificate_opens_the_port_with_tls_but_not_a_plain_one_of_the_same_site(self) -> None:
+        site = self.site(token_file=self.file)
+        secure, plain = self.listen(PeerTls(*self.certificate("node-2")).listen(site, reactor)), self.listen(site)
+        await self.assert_served(self.network(OLD, tls=PeerTls(*self.certificate("node-1"))), secure)
+        self.assertEqual(self.node.asked[0][0].sender_name, "node-1")  # the node checks it, also beside the token
+        await self.assert_refused(self.network(), plain)
+
+    async def test_site_with_its_own_tls_serves_the_token(self) -> None:
+        address = self.listen(self.with_own_tls(self.site(token_file=self.file)), "localhost")
+        tls = ClientTls(self.certificate("node-1")[2])
+        await self.assert_served(self.network(OLD, tls=tls), address)
+        self.assertIsNone(self.node.asked[0][0].sender_name)
+        await self.assert_refused(self.network(tls=tls), address)
+
+
+class SendingTests(AuthenticationCase):
+    async def test_server_certificate_has_to_name_the_host_of_the_address(self) -> None:
+        address = self.listen(self.with_own_tls(self.site(token_file=self.file)))
+        for tls, reason in ((ClientTls(self.certificate("node-1")[2]), "is not for 127.0.0.1"), (ClientTls(), "")):
+            call = self.network(OLD, tls=tls).call(address, ENVELOPE, VOTE, 1000)
+            error = await refused(self, PeerUnreachable, call)
+            self.assertIn(reason, error.reason)
+            self.assertFalse(error.sent)
+
+    async def test_token_goes_to_another_machine_without_tls_only_on_a_private_network(self) -> None:
+        address = self.listen(self.site(token_file=self.file))
+        with mock.patch("zlayer_consensus.network._http._client.is_loopback", return_value=False):
+            for kind in (HttpNetwork, StreamNetwork):
+                call = self.network(OLD, kind=kind).call(address, ENVELOPE, VOTE, 1000)
+                error = await refused(self, PeerUnreachable, call)
+                self.assertIn("private_network=True", error.reason)
+                self.assertFalse(error.sent)
+            await self.assert_served(self.network(OLD, private_network=True), address)
+
+    async def test_redirect_is_not_followed(self) -> None:
+        elsewhere = Peer(http_response(b""))
+        location = f"Location: http://{self.listen(elsewhere)}/raft/vote".encode()
+        address = self.listen(Peer(http_response(b"", b"307 Temporary Redirect", location)))
+        await refused(self, PeerUnreachable, self.network(OLD).call(address, ENVELOPE, VOTE, 1000))
+        self.assertEqual(elsewhere.received, 0)
+
+    async def test_size_limit_of_a_proxy_is_named(self) -> None:
+        address = self.listen(Peer(http_response(b"<html>", b"413 Request Entity Too Large")))
+        error = await refused(self, InvalidMessage, self.network().call(address, ENVELOPE, VOTE, 1000))
+        self.assertIn("a proxy in front of it limits the size of requests, and has to allow 17 MiB", str(error))
+
+
+class TokenFileTests(AuthenticationCase):
+    async def test_first_line_is_sent_and_every_line_is_accepted(self) -> None:
+        address, network = self.listen(self.site(token_file=self.file)), self.network(NEW, OLD)
+        await self.assert_refused(network, address)
+        self.token_file("server", OLD, NEW)
+        self.clock.advance(1)
+        await self.assert_served(network, address)
+        self.token_file("server", OLD)
+        self.token_file("client", OLD, NEW)
+        self.clock.advance(1)
+        await self.assert_served(network, address)
+
+    async def test_file_that_becomes_unusable_accepts_no_token_until_it_is_corrected(self) -> None:
+        address, network = self.listen(self.site(token_file=self.file)), self.network(OLD)
+        for damage in (self.file.unlink, lambda: self.file.write_text(""), lambda: self.file.chmod(0o644)):
+            damage()
+            for _ in range(3):
+                self.clock.advance(1)
+                await self.assert_refused(network, address)
+            self.token_file("server", OLD).chmod(0o600)
+            self.clock.advance(1)
+            await self.assert_served(network, address)
+        self.assertEqual(sum("neither sends nor accepts" in line for line in self.lines), 3)
+
+    def test_unusable_file_is_refused_at_once_and_no_token_is_shown(self) -> None:
+        for file in (OLD, self.token_file("empty"), self.token_file("three", OLD, NEW, OLD), "env:NO_SUCH_VARIABLE"):
+            for make in (self.site, lambda **options: HttpNetwork(reactor, **options)):
+                error = self.assertRaises(ConfigError, make, token_file=file)
+                self.assertEqual(error.field, "token_file")
+                self.assertNotIn("battery", f"{error} {error!r} {error.value}")
+
+    async def test_stream_needs_the_token_and_is_closed_when_it_is_withdrawn(self) -> None:
+        address = self.listen(raft_site(self.node, self.clock, token_file=self.file))
+        network = self.network(OLD, kind=StreamNetwork)
+        await self.assert_served(network, address)
+        while network.transport(address) != "stream":
+            await deferLater(reactor, 0.001)
+        self.token_file("server", NEW, OLD)
+        self.clock.pump([1, 1])
+        await self.assert_served(network, address)
+        self.assertEqual(network.transport(address), "stream")
+        self.token_file("server", NEW)
+        self.clock.advance(1)
+        while network.transport(address) == "stream":
+            await deferLater(reactor, 0.001)
+        await self.assert_refused(network, address)

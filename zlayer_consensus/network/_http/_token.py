@@ -1,0 +1,78 @@
+"""The bearer token with which members authenticate each other where they have no certificates."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from hmac import compare_digest
+from typing import Final
+
+from twisted.logger import Logger
+
+from ..._util.variables import names_variable
+from ...errors import ConfigError
+from ...tls import bearer_token, read_tokens
+
+REFRESH_SECONDS: Final = 1.0
+"""How long the content of the file is used before it is read again."""
+
+_log = Logger("zlayer_consensus.network")
+
+
+class PeerToken:
+    """The token file of the members. A member sends its first line, and accepts every line.
+
+    The file is read again when it is needed, so there is no timer to stop. While it cannot be used, no token is sent
+    or accepted.
+
+    :param path: the file, or ``env:NAME``.
+    :param seconds: returns monotonic time.
+    :raises ConfigError: if the file cannot be used now.
+    """
+
+    def __init__(self, path: str | os.PathLike[str], seconds: Callable[[], float]) -> None:
+        path = os.fspath(path)
+        if not names_variable(path):
+            if not os.path.exists(path):  # what names no file may be the token itself, so it is not shown
+                raise ConfigError("token_file", "...", "must be the path of an existing file, or env:NAME")
+            path = os.path.abspath(path)  # twistd changes the working directory
+        self._path = path
+        self._seconds = seconds
+        self._read_at = seconds()
+        self._problem = ""
+        self._tokens = self._read()
+
+    def authorization(self) -> bytes | None:
+        """Return the value of the header ``Authorization`` for a request to a peer; None if there is no token."""
+        tokens = self._current()
+        return b"Bearer " + tokens[0] if tokens else None
+
+    def accepts(self, authorization: bytes | None) -> bool:
+        """Return whether the value of the header ``Authorization`` has one of the tokens."""
+        offered = bearer_token(authorization or b"")
+        return any(compare_digest(offered, each) for each in self._current())
+
+    def _read(self) -> list[bytes]:
+        if tokens := read_tokens("token_file", self._path):
+            return tokens
+        raise ConfigError("token_file", self._path, "is empty")
+
+    def _current(self) -> list[bytes]:
+        now = self._seconds()
+        if now - self._read_at >= REFRESH_SECONDS:
+            self._read_at = now
+            self._refresh()
+        return self._tokens
+
+    def _refresh(self) -> None:
+        try:
+            tokens = self._read()
+        except ConfigError as error:
+            if error.rule != self._problem:
+                text = "{path} {rule}. Until that is corrected, this node neither sends nor accepts the members' token"
+                _log.error(text, path=self._path, rule=error.rule)
+            self._tokens, self._problem = [], error.rule
+        else:
+            if tokens != self._tokens:
+                _log.info("The members' tokens are those now in {path}", path=self._path)
+            self._tokens, self._problem = tokens, ""
