@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import closing
+from copy import copy
 from functools import partial
-from typing import Any, Literal, cast
+from typing import Any, Literal, Self, cast
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
@@ -31,10 +32,24 @@ _CHECK_BYTES = 16 << 10
 
 
 class Administration(MemberCalls):
-    """A base of ``ConsensusNode``. A follower forwards changes to the leader, unless ``forward`` is False."""
+    """A base of ``ConsensusNode``.
+
+    A follower forwards changes to the leader, and waits for one until the timeout, unless ``forward`` is False.
+    """
 
     _runtime: Runtime
     serving: ServerInterface
+    _waits_for_leader = True
+
+    def without_waiting(self) -> Self:
+        """Return this node for the calls of remote clients, which had better try another member than wait for a leader.
+
+        :meta private:
+        """
+        self.serving.check_thread()
+        view = copy(self)
+        view._waits_for_leader = False
+        return view
 
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
         """See :meth:`MemberCalls.members <zlayer_consensus.MemberCalls.members>`."""
@@ -195,7 +210,7 @@ class Administration(MemberCalls):
 
         async def operate(parts: Parts) -> Any:
             _check_member_of(operation)
-            return await parts.admin.run(operation, timeout, hop)
+            return await parts.admin.run(operation, timeout, hop, self._waits_for_leader)
 
         return self._runtime.task(operate)
 
@@ -250,7 +265,7 @@ class Administration(MemberCalls):
         :raises StorageFull: if there is no space for a snapshot.
         """
 
-        async def copy(_parts: Parts) -> int:
+        async def save(_parts: Parts) -> int:
             check_function("on_chunk", on_chunk, "chunk")
             with closing(await self.serving.open_backup(stale=stale, timeout=timeout, forward=forward)) as backup:
                 while chunk := await backup.read():
@@ -258,7 +273,7 @@ class Administration(MemberCalls):
                     await deferLater(self._runtime.clock, 0)  # a store in memory never makes this loop wait
                 return backup.index
 
-        return self._runtime.task(copy)
+        return self._runtime.task(save)
 
     def check_writes(self, *, timeout: float | None = None) -> Deferred[int]:
         """Check that writes through this node work; fires with the index of an entry that has gone through the log.
@@ -275,8 +290,8 @@ class Administration(MemberCalls):
         config, clock = self._runtime.node.config, self._runtime.node.clock
         seconds, started = timeout or config.effective_proposal_timeout, clock.seconds()
         padding = bytes(min(_CHECK_BYTES, config.max_proposal_bytes))
-        proposal = parts.proposals.submit(NewEntry(padding, EntryKind.NOOP), seconds)
-        index: int = await proposal
+        submit = partial(parts.proposals.submit, NewEntry(padding, EntryKind.NOOP))
+        index: int = await parts.admin.with_leader(submit, seconds, self._waits_for_leader)
 
         def late(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded(f"receiving the committed entry {index}", seconds)

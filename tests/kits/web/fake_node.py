@@ -83,6 +83,9 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
     # --- for tests
 
+    def without_waiting(self) -> FakeNode:
+        return self
+
     def release(self) -> None:
         """Execute all calls that were held back."""
         held, self._held = self._held, []

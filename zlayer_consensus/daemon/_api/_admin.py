@@ -86,7 +86,7 @@ class AdminApi:
     """
 
     def __init__(self, node: ConsensusNode, components: Components, clients: Clients) -> None:
-        self._node = node
+        self._node = node.without_waiting()
         self._components = components
         self._clients = clients
 

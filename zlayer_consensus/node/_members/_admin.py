@@ -4,14 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
 from ..._callers.timeouts import check_timeout
 from ..._util.addresses import is_loopback
-from ...errors import ConsensusError, MembershipRefused, NodeStopped, OutcomeUnknown, VersionTooOld
+from ...errors import (
+    ConsensusError,
+    MembershipRefused,
+    NodeStopped,
+    NotLeader,
+    OutcomeUnknown,
+    TransferInProgress,
+    VersionTooOld,
+)
 from ...network import IdentifyReply
 from ...raft import (
     AddLearner,
@@ -34,6 +43,8 @@ from .._base._observers import Observers
 from .._driver import Driver
 from . import _operations as ops
 from ._address_book import AddressBook
+
+_T = TypeVar("_T")
 
 
 class _Budget:
@@ -81,23 +92,45 @@ class Admin(Part):
         self._log_limit = LogLimit(0.0, 0.0)
         """Rate-limits log messages about members that cannot be replaced."""
 
-    async def run(self, operation: ops.Operation, timeout: float | None, forward: bool) -> Any:
-        """Execute an operation, here or at the leader; return its result as plain data."""
+    async def run(self, operation: ops.Operation, timeout: float | None, forward: bool, wait: bool) -> Any:
+        """Execute an operation, here or at the leader; return its result as plain data.
+
+        :param wait: whether to wait for a leader, if the operation may be forwarded.
+        """
         check_timeout(timeout)
         self._lifecycle.check_running()
         if timeout is None:
             timeout = self._config.effective_proposal_timeout
             if isinstance(operation, ops.AddLearner | ops.AddVoter):
                 timeout += self._config.effective_snapshot_timeout  # the new member has to catch up
+        return await self.with_leader(partial(self._attempt, operation, forward), timeout, forward and wait)
+
+    async def _attempt(self, operation: ops.Operation, forward: bool, seconds: float) -> Any:
         if self._core.role is Role.LEADER:
-            return await self.execute(operation, timeout)
+            return await self.execute(operation, seconds)
         if not forward or self._book.leader() is None:
             raise self._book.not_leader()
-        return await self._forward(operation, timeout)
+        return await self._forward(operation, seconds)
+
+    async def with_leader(self, attempt: Callable[[float], Awaitable[_T]], seconds: float, wait: bool) -> _T:
+        """Make a call that needs a leader. Only an attempt that has done nothing for lack of one is repeated.
+
+        :param attempt: makes the call, given the seconds that are left.
+        :param wait: whether to repeat it at all.
+        """
+        end, pause = self._clock.seconds() + seconds, self._config.heartbeat_interval / 4
+        while True:
+            try:
+                return await attempt(seconds)
+            except (NotLeader, TransferInProgress):
+                seconds = end - self._clock.seconds() - pause
+                if not wait or seconds <= 0:
+                    raise
+            await self._lifecycle.sleep(pause)
 
     async def correct_address(self, node_id: int, peer_address: str) -> None:
         """Ask the leader to correct a member's address in the log, if it finds the member there."""
-        await self.run(ops.CorrectAddress(node_id, peer_address), None, True)
+        await self.run(ops.CorrectAddress(node_id, peer_address), None, forward=True, wait=False)
 
     async def execute(self, operation: ops.Operation, seconds: float) -> Any:
         """Execute an operation at this node, which has to lead; return its result as plain data."""
