@@ -24,7 +24,7 @@ from zlayer_consensus.status import ReleaseStatus, Status
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
 from zlayer_consensus.testing._connections import Medium
-from zlayer_consensus.testing._node_internals import NodeInternals
+from zlayer_consensus.testing._node_internals import NodeInternals, SimulatedNode
 from zlayer_consensus.testing._sites import CLIENT, Endpoint, HttpSocket, client_site
 from zlayer_consensus.testing.simulation._base._time import ProcessClock, Timeline
 
@@ -63,7 +63,7 @@ class Process:
         machine.use_threads(lambda name: TimedExecutor(clock) if name == "sqlite queries" else InlineExecutor())
         files: dict[str, Any] = {"executor": InlineExecutor(), "file_system": disk}
         sizes: dict[str, Any] = {"segment_bytes": _SEGMENT_BYTES, "reserve_bytes": _SEGMENT_BYTES}
-        self.node = zc.ConsensusNode(
+        self.node = SimulatedNode(
             application=application,
             node_id=node_id,
             peer_address=member.peer_address,

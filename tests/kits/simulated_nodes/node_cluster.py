@@ -30,6 +30,7 @@ from zlayer_consensus.storage import (
     MemStateMachine,
 )
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
+from zlayer_consensus.testing._node_internals import SimulatedNode
 
 T = TypeVar("T")
 START_OF_TIME = 1_700_000_000.0
@@ -173,7 +174,7 @@ class NodeCluster:
             command_version=self.command_version,
             check_command=lambda _state, command, _quota: self.check_command(node_id, command),
         )
-        node = ConsensusNode(
+        node = SimulatedNode(
             node_id=node_id,
             peer_address=self.address(node_id),
             client_address=f"client{node_id}:{self.client_port}",

@@ -17,7 +17,7 @@ from ....kv import KeyValueMachine
 from ....node import Application, ChunkSizes, ConsensusNode, InitialMember
 from ....storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from ..._memory_network import MemoryNetwork
-from ..._node_internals import NodeInternals
+from ..._node_internals import NodeInternals, SimulatedNode
 from ..._simfs import Interrupted, Keep, SimulatedFileSystem
 from .._base._context import Context
 from .._base._executor import SimulatedExecutor
@@ -479,7 +479,7 @@ class Process:
             buffer_bytes=knobs.buffer_bytes,
             reserve=knobs.reserve,
         )
-        return ConsensusNode(
+        return SimulatedNode(
             application=application,
             node_id=host.configured_id,
             peer_address=host.address,
