@@ -7,15 +7,15 @@ before the stores close. So one coroutine starts everything, and another stops i
 
 from __future__ import annotations
 
+import atexit
 import os
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, NamedTuple
 
-from twisted.application.service import Service
-from twisted.internet.defer import CancelledError, Deferred, maybeDeferred, succeed
+from twisted.application.service import MultiService, Service
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
 from twisted.internet.interfaces import IAddress
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -27,7 +27,7 @@ from .._config.consensus import ConsensusConfig
 from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
-from ..errors import AddressInUse, ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
+from ..errors import ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
 from ..network import ITransport
 from ..node import Application, ConsensusNode, InitialMember, as_application
 from ..storage import (
@@ -63,6 +63,7 @@ from ._config._advertised import loopback_warning
 from ._config._arguments import config_from_arguments
 from ._config._effective import effective_config
 from ._config._model import NodeConfig
+from ._dependents import Dependents
 from ._environment import config_from_environment
 from ._process._descriptors import connection_limits, descriptor_limit
 from ._process._failure import exit_now
@@ -76,7 +77,8 @@ _REFRESH_SECONDS = 10.0
 _TOKEN_SECONDS = 1.0
 """How often the files of tokens are checked for changes."""
 _MAIN_SECONDS = 5.0
-"""How long a stopping node waits for the application's ``main`` after it has cancelled it."""
+"""How long a stopping node waits for ``main`` and for the dependent services. Their writes may never end, because the
+last member to stop has no majority."""
 _DRAIN_SECONDS = 1.0
 """How long a stopped node keeps refusing requests before it disconnects its clients. Each response closes its
 connection. Without a response, a client could not know whether its last request was executed."""
@@ -188,6 +190,7 @@ def _embedded(
             exit_now(error)
         raise
     if exit_on_failure:
+        service._exits_on_failure = True
         _ = service.when_stopped().addCallback(lambda cause: None if cause is None else exit_now(cause))
     return service
 
@@ -242,6 +245,9 @@ class NodeService(Service, Generic[Request, Response, State]):
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
+        self.dependents: MultiService = Dependents()
+        """The parent for services that use the node; see :ref:`dependents`. They start when the node is ready, like the
+        application's ``main``. The node begins to stop when they have stopped, or after five seconds."""
 
         errors = ErrorResponses(self.node)
         self._mounted = MountedResource(Recovering(errors), errors)
@@ -275,6 +281,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         """Cancelled when the service stops."""
         self._main: Deferred[None] | None = None
         """The application's ``main``, once it has started."""
+        self._exits_on_failure = False
         self._used = False
         """Whether ``startService`` or ``stopService`` was called."""
         self._stopping = self._stopped = False
@@ -326,24 +333,38 @@ class NodeService(Service, Generic[Request, Response, State]):
         return self._waiters[-1]
 
     def privilegedStartService(self) -> None:
-        """Bind the ports, before the process drops its privileges."""
+        """Bind the ports, also those of the :attr:`dependents`, before the process drops its privileges.
+
+        If that fails, the service stops, and the error is raised, so that ``twistd`` reports it and exits.
+
+        :raises AddressInUse: if one of the node's ports cannot be bound.
+        :raises RuntimeError: if the service was started or stopped before.
+        """
+        if (error := self._bind()) is not None:
+            if self._exits_on_failure:  # the error probably ends the process before the reactor runs
+                atexit.register(exit_now, error)
+            raise error
+
+    def _bind(self) -> BaseException | None:
+        """Bind the ports, unless that was done; return the error that stops the service, if there is one."""
         if self._used:
             raise RuntimeError("a node's service starts only once: create a new one")
-        if self._bound or self._stopping:
-            return
-        try:
-            self._bound["peer"] = self._peer_listener.listen(self.node.raft_service)
-            if self._listener is not None:
-                self._bound["client"] = self._listener.listen()
-        except AddressInUse:
-            self._fail(Failure())
+        if not self._bound and not self._stopping:
+            try:
+                self._bound["peer"] = self._peer_listener.listen(self.node.raft_service)
+                if self._listener is not None:
+                    self._bound["client"] = self._listener.listen()
+                self.dependents.privilegedStartService()
+            except Exception:  # a dependent service may raise anything
+                self._fail(Failure())
+        return self.error
 
     def startService(self) -> None:
         """Start the node in the background. Errors are not raised here; see :meth:`when_stopped`.
 
         :raises RuntimeError: if the service was started or stopped before.
         """
-        self.privilegedStartService()
+        self._bind()
         self._used = True
         if not self._stopping:
             super().startService()
@@ -352,7 +373,8 @@ class NodeService(Service, Generic[Request, Response, State]):
     def stopService(self) -> Deferred[None]:
         """End ``main``, accept no new clients, transfer leadership, close the stores, and then all connections.
 
-        The application's ``main`` is cancelled, and has five seconds to end while the node still works.
+        First, ``main`` is cancelled and the :attr:`dependents` are stopped. They have five seconds to end while the
+        node still works.
 
         The Deferred fires when that is done, and never fails. Repeated calls are harmless.
         """
@@ -404,11 +426,13 @@ class NodeService(Service, Generic[Request, Response, State]):
             await node.bootstrap(initial_members(config), existing=config.existing and not config.join)
         if config.join:
             await node.join(list(config.join))
-        if self._application.main is not None:
-            # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.
-            await node.wait.metrics(lambda status: status.ready)
-            if not self._stopping:
-                self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
+        # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.
+        await node.wait.metrics(lambda status: status.ready)
+        await deferLater(self._reactor, 0)  # so that the program's code does not run inside the node's notification
+        if not self._stopping:
+            self.dependents.startService()
+        if not self._stopping and self._application.main is not None:
+            self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
 
     def _log_settings(self) -> None:
         config = self._config
@@ -480,20 +504,28 @@ class NodeService(Service, Generic[Request, Response, State]):
         super().stopService()
         _ = Deferred.fromCoroutine(self._stop()).addBoth(self._has_stopped)
 
-    async def _end_main(self, main: Deferred[None]) -> None:
-        """Cancel ``main``, and give it time to clean up, for example to release its locks."""
-        await deferLater(self._reactor, 0)  # it may be what stops the service, and cannot be cancelled while it runs
-        timer: Deferred[None] = deferLater(self._reactor, _MAIN_SECONDS)
-        _ = main.addCallback(lambda _: timer.cancel())
-        main.cancel()
-        with suppress(CancelledError):
-            await timer
-            text = "the application's main has not ended within {seconds:g} s; node {id} stops without it"
-            _log.warn(text, seconds=_MAIN_SECONDS, id=self.node.node_id)
+    async def _end_users(self) -> None:
+        """End ``main`` and the dependent services, and give them time to clean up, for example to release locks."""
+        await deferLater(self._reactor, 0)  # one of them may be what stops the service, and is still running
+        ends = [self._in_time("a dependent service", self.dependents.stopService())]
+        if self._main is not None:
+            ends.append(self._in_time("the application's main", self._main))
+            self._main.cancel()
+        await gatherResults(ends)
+
+    def _in_time(self, name: str, ending: Deferred[Any]) -> Deferred[None]:
+        """Wait for a part of the program to end. If it is late, go on without cancelling its cleanup."""
+        text = "{name} has not ended within {seconds:g} s; node {id} stops without it"
+        warn = partial(_log.warn, text, name=name, seconds=_MAIN_SECONDS, id=self.node.node_id)
+        timer: Deferred[None] = deferLater(self._reactor, _MAIN_SECONDS, warn)
+        _ = ending.addCallback(lambda _: timer.cancel())
+        return timer.addErrback(lambda _cancelled: None)
 
     async def _stop(self) -> None:
-        if self._main is not None:
-            await self._end_main(self._main)
+        if self._main is not None or list(self.dependents):
+            await self._end_users()
+        else:
+            _ = self.dependents.stopService()  # so that a child that is added from now on is not started
         if self._listener is not None:
             await self._listener.stop_listening()  # requests in progress are still served
         for task in self._tasks:

@@ -10,6 +10,7 @@ from twisted.application.service import MultiService
 from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
+from ..errors import AddressInUse
 from ..node import Application
 from ._assembly import Replacements
 from ._config._model import NodeConfig
@@ -66,12 +67,14 @@ class ProcessService(MultiService):
 
     def privilegedStartService(self) -> None:
         """Bind the ports, before the process drops its privileges."""
-        super().privilegedStartService()
-        error = self._service.error
-        if error is not None and self._twistd is not None and not self._twistd.get("nodaemon"):
-            # The parent of the daemonised process waits for this method, and ends with 1 only if it raises.
-            self._exit(error)
-            raise error
+        try:
+            super().privilegedStartService()
+        except AddressInUse as error:
+            # In the foreground, the service ends the process with one line. The parent of a daemonised process waits
+            # for this method, and ends with 1 only if it raises.
+            if self._twistd is not None and not self._twistd.get("nodaemon"):
+                self._exit(error)
+                raise
 
     def startService(self) -> None:
         """Tune the interpreter, and start the node."""

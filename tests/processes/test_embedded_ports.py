@@ -1,0 +1,40 @@
+"""A node in a ``.tac`` file whose port is taken fails like any other service."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.kits.system import TWISTD, child_environment
+from zlayer_consensus.errors import ExitCode
+
+pytestmark = pytest.mark.slow
+
+TAC = """
+from twisted.application.service import Application
+from twisted.internet import reactor
+import zlayer_consensus as zc
+application = Application("shop")
+zc.node_service(1, {{1: "127.0.0.1:{}"}}, "data", reactor=reactor, exit_on_failure={}).setServiceParent(application)
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "exit_on_failure", "code"),
+    [("-y", False, 1), ("-y", True, 1), ("-ny", False, 1), ("-ny", True, ExitCode.ADDRESS_IN_USE)],
+)
+def test_twistd_fails_and_names_the_port(tmp_path: Path, options: str, exit_on_failure: bool, code: int) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        (tmp_path / "shop.tac").write_text(TAC.format(port, exit_on_failure))
+        command = [*TWISTD, options, "shop.tac"]
+        ended = subprocess.run(
+            command, cwd=tmp_path, env=child_environment(), capture_output=True, text=True, timeout=60, check=False
+        )
+    assert ended.returncode == code
+    assert f"tcp:{port}" in ended.stderr
+    assert not (tmp_path / "data").exists()
+    assert not (tmp_path / "twistd.pid").exists()
