@@ -6,13 +6,16 @@ import runpy
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
 
 import pytest
+from twisted.internet import reactor
 from twisted.internet.defer import Deferred
+from twisted.internet.testing import MemoryReactorClock
 
 import zlayer_consensus as zc
 from tests import ROOT
@@ -21,7 +24,7 @@ from tests.kits.storage.rewriting_log_store import RewritingLogStore
 from tests.kits.system import free_ports
 from zlayer_consensus import blocking
 from zlayer_consensus.errors import AddressInUse
-from zlayer_consensus.storage import InlineExecutor, RealFileSystem
+from zlayer_consensus.storage import InlineExecutor, RealFileSystem, own_stores
 
 TcpNetwork = runpy.run_path(str(ROOT / "examples" / "lower_level" / "transport.py"))["TcpNetwork"]
 NOTES = function_application(
@@ -64,7 +67,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
             with urlopen(f"http://{addresses[0]}/metrics") as metrics:
                 assert b"etcd_server_has_leader 1.0" in metrics.read()
             assert nodes[2].read_state(list) == written
-    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own", "own-log-store"}
+    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own", "own-log-store", "own-snapshot-store"}
 
 
 def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -> None:
@@ -81,7 +84,7 @@ def test_forgotten_log_store_is_refused_instead_of_starting_an_empty_cluster(tmp
     one = members(1)
     with blocking.Node(1, one, tmp_path, NOTES, config=QUICK, log_store=own_log, state_machine=in_memory) as node:
         node.propose("kept")
-    with pytest.raises(zc.ConsensusError, match="a log_store of the program's own; pass that again"):
+    with pytest.raises(zc.ConsensusError, match="test_own_parts:own_log; name that log store again"):
         blocking.Node(1, one, tmp_path, NOTES, config=QUICK).start()
 
 
@@ -123,3 +126,81 @@ def test_node_stops_before_it_writes_if_its_transport_cannot_listen(tmp_path: Pa
 def test_unusable_part_is_refused_by_its_name(tmp_path: Path, arguments: dict[str, Any], text: str) -> None:
     with pytest.raises((TypeError, zc.ConfigError), match=text):
         blocking.Node(1, members(1), tmp_path, NOTES, **arguments).start()
+
+
+def test_client_token_is_refused_as_the_token_of_members_in_an_own_site(tmp_path: Path) -> None:
+    (token := tmp_path / "token").touch(0o600)
+    token.write_text("correct-horse-battery-staple")
+    with pytest.raises(zc.ConfigError, match=r"clients\.shop\.token: is also the members' token"):
+        zc.node_service(
+            1,
+            members(1),
+            tmp_path,
+            reactor=reactor,
+            clients={"shop": {"token": str(token)}},
+            transport=lambda reactor: zc.HttpNetwork(reactor, token_file=token),
+        )
+
+
+def test_fake_reactor_and_port_0_are_refused_with_a_pointer_to_the_test_cluster(tmp_path: Path) -> None:
+    with pytest.raises(TypeError, match=r"not a MemoryReactorClock\. .*testing\.Cluster"):
+        zc.node_service(1, members(1), tmp_path, reactor=MemoryReactorClock())
+    with pytest.raises(zc.ConfigError, match=r"needs a fixed port.*testing\.Cluster"):
+        zc.node_service(1, {1: "127.0.0.1:0"}, tmp_path, reactor=reactor)
+
+
+@pytest.fixture
+def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]:
+    """Configure a single node through the environment; the result sets further variables."""
+
+    def set_variables(**variables: str) -> None:
+        for name, value in variables.items():
+            monkeypatch.setenv(f"ZCONSENSUS_{name}", value)
+
+    port = free_ports(1)[0]
+    set_variables(
+        NODE__ID="1",
+        NODE__DATA_DIR=str(tmp_path),
+        LISTEN__PEER=f"tcp:{port}:interface=127.0.0.1",
+        CLUSTER__MEMBERS=f'[{{id = 1, peer = "127.0.0.1:{port}"}}]',
+        RAFT__ELECTION_TIMEOUT_MIN_MS="400",
+        RAFT__ELECTION_TIMEOUT_MAX_MS="800",
+        RAFT__HEARTBEAT_INTERVAL_MS="50",
+    )
+    return set_variables
+
+
+def test_configuration_names_stores_and_transport(tmp_path: Path, settings: Callable[..., None]) -> None:
+    settings(
+        STORAGE__LOG_STORE=f"{__name__}:own_log",
+        STORAGE__SNAPSHOT_STORE=f"{__name__}:in_memory",
+        NODE__TRANSPORT=f"{__name__}:TcpNetwork",
+    )
+    with blocking.Node.from_environment(NOTES) as node:
+        node.propose("kept")
+    assert own_stores(str(tmp_path)) == {"log": f"{__name__}:own_log", "snapshot": f"{__name__}:in_memory"}
+    assert {path.name for path in tmp_path.iterdir()} == {"own", "own-log-store", "own-snapshot-store"}
+    settings(STORAGE__SNAPSHOT_STORE="")
+    with pytest.raises(zc.ConsensusError, match="in_memory; name that snapshot store again"):
+        blocking.Node.from_environment(NOTES).start()
+
+
+@pytest.mark.parametrize(
+    ("variables", "text"),
+    [
+        ({"STORAGE__LOG_STORE": "redis"}, 'log_store = "redis": must be "package.module:attribute"'),
+        ({"STORAGE__LOG_STORE": "no_such_module:Store"}, "log_store = .*: no_such_module cannot be imported"),
+        ({"STORAGE__LOG_STORE": "os:sep"}, "log_store = .*: must be a class, or a function"),
+        ({"STORAGE__LOG_STORE": "zlayer_consensus:MemLogStore"}, r"log_store = .*: cannot be used \(TypeError"),
+        ({"NODE__TRANSPORT": "tcp"}, "must be one of stream, http, quic, or"),
+        ({"NODE__TRANSPORT": "zlayer_consensus:HttpNetwork"}, "transport = .* provides ITransport"),
+        ({"NODE__TRANSPORT": "a:b", "TLS__PEER__CERTIFICATE": "c.pem"}, "no effect on a transport of your own"),
+        ({"NODE__TRANSPORT": "a:b", "LISTEN__PEER": "tcp:7001"}, "whether a:b authenticates them.*insecure = true"),
+    ],
+)
+def test_unusable_name_in_the_configuration_is_refused_with_its_key(
+    settings: Callable[..., None], variables: dict[str, str], text: str
+) -> None:
+    settings(**variables)
+    with pytest.raises(zc.ConfigError, match=text):
+        zc.NodeService.from_environment(NOTES, reactor=reactor)

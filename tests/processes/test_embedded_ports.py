@@ -35,6 +35,6 @@ def test_twistd_fails_and_names_the_port(tmp_path: Path, options: str, exit_on_f
             command, cwd=tmp_path, env=child_environment(), capture_output=True, text=True, timeout=60, check=False
         )
     assert ended.returncode == code
-    assert f"tcp:{port}" in ended.stderr
+    assert f"tcp:{port}" in (ended.stdout if options == "-ny" else ended.stderr)  # where twistd logs, or the terminal
     assert not (tmp_path / "data").exists()
     assert not (tmp_path / "twistd.pid").exists()

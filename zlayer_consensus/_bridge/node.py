@@ -126,7 +126,10 @@ class BaseNode(Generic[Request, Response, State]):
         if self._started is not None or self._stopped.has_happened:
             raise RuntimeError("a node starts only once: create a new one")
         try:
-            self._started = service = self._make_service(reactor=self._reactor)
+            service = self._make_service(reactor=self._reactor)
+            if not service.listens_for_peers:  # no site runs on the private reactor
+                raise TypeError("transport must return an object that provides ITransport, because it has to listen")
+            self._started = service
         except Exception as error:
             self._has_stopped(error)  # a reader of changes may be waiting
             raise

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sized
 from functools import partial
-from typing import Annotated, Any, Final, Literal, get_args
+from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
@@ -38,6 +38,16 @@ def application_rule(value: str) -> str | None:
         module = path.removesuffix(".py").lstrip("./").replace("/", ".")
         return f'must name a module and a class, not a file: write "{module}:{name or "YourClass"}"'
     return None if value == "kv" or _DOTTED.fullmatch(value) else 'must be "kv" or "package.module:attribute"'
+
+
+def _transport_rule(value: str) -> str | None:
+    if value in TRANSPORTS or _DOTTED.fullmatch(value):
+        return None
+    return f'must be one of {", ".join(TRANSPORTS)}, or "package.module:attribute"'
+
+
+def _factory_rule(value: str) -> str | None:
+    return None if not value or _DOTTED.fullmatch(value) else 'must be "package.module:attribute"'
 
 
 def _credential_rule(value: str) -> str | None:
@@ -84,9 +94,9 @@ _Host = Annotated[str, Meta(description="a host name"), _host_rule]
 _Id = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
 _Name = Annotated[_Text, name_rule]
 _Prefixes = Annotated[tuple[str, ...], Meta(description='a list of prefixes of keys, ["app/", …]; [""] is for all')]
-_Transport = Literal["stream", "http", "quic"]
+_Factory = Annotated[str, Meta(description='text, "package.module:attribute"'), _factory_rule]
 
-TRANSPORTS: tuple[str, ...] = get_args(_Transport)
+TRANSPORTS: Final = ("stream", "http", "quic")
 
 NOT_IN_RAFT: Final = {"cluster_name": "node", "release_label": "node", "quota_bytes": "storage"}
 """The settings of :class:`~zlayer_consensus.ConsensusConfig` that a file has in another table, with that table."""
@@ -100,7 +110,7 @@ class NodeTable(Struct, frozen=True):
     name: _Name = ""
     application: Annotated[_Text, application_rule] = "kv"
     cluster_name: _Text = ConsensusConfig().cluster_name
-    transport: _Transport = "stream"
+    transport: Annotated[_Text, _transport_rule] = "stream"
     release_label: str = ""
 
 
@@ -173,16 +183,19 @@ class ClientTable(Struct, frozen=True):
 
 
 class StorageConfig(Struct, frozen=True):
-    """``[storage]``: the settings of the file stores.
+    """``[storage]``: the stores, and the settings of those in files.
 
     :param segment_bytes: size of one segment file of the log. Purging frees whole segments.
     :param reserve_bytes: size of the file that is reserved for the log when the disk is full.
     :param quota_bytes: see :class:`~zlayer_consensus.ConsensusConfig`.
+    :param log_store, snapshot_store: the factories of stores of one's own; empty for the file stores.
     """
 
     segment_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 30)] = 16 << 20
     reserve_bytes: Annotated[int, Meta(ge=64 << 10, le=1 << 30), _sectors_rule] = 4 << 20
     quota_bytes: Annotated[int, Meta(ge=1 << 20, le=1 << 50)] = DEFAULT_QUOTA
+    log_store: _Factory = ""
+    snapshot_store: _Factory = ""
 
 
 class LogConfig(Struct, frozen=True):

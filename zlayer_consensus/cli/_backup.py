@@ -21,7 +21,7 @@ from twisted.internet.defer import Deferred
 
 from .._util.sync import sync_directory_of, sync_file
 from ..client import ClusterClient
-from ..errors import DeadlineExceeded, ExitCode, NotLeader
+from ..errors import DeadlineExceeded, ExitCode, NoLog, NotLeader, StorageError
 from ..node import application_of, decode_members, shapes_in
 from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary
 from ._cluster._remote import Remote, cluster_command
@@ -29,7 +29,7 @@ from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output
 from ._log._directory import DataDirectory
 from ._log._payload import describe_membership, plain_membership
-from ._options import DIRECTORY, STREAM
+from ._options import DIRECTORY, SNAPSHOTS, STREAM
 from ._output import Output, at_time, printable
 from ._verified import verified
 
@@ -89,15 +89,27 @@ def _from_cluster(remote: Remote, stale: bool, write: _Write) -> None:
         raise
 
 
-def _from_directory(path: str, write: _Write) -> None:
+def _require_stores(directory: DataDirectory) -> None:
+    """Refuse a directory whose backup would lack data that is intact elsewhere.
+
+    :raises NoLog: if one of the node's stores cannot be read here.
+    """
+    if "log" in directory.own_stores or not os.path.isdir(os.path.join(directory.path, "snap")):
+        directory.require()  # otherwise a snapshot is worth saving even if the whole log is lost
+    if directory.unseen_snapshots:
+        with suppress(StorageError):  # the backup reports the damage
+            if directory.examine()[1].index.purged.index:
+                raise NoLog(f"the log needs a snapshot, but {directory.unseen_snapshots}")
+
+
+def _from_directory(directory: DataDirectory, write: _Write) -> None:
     """Make a backup of a data directory. Its node cannot start meanwhile.
 
     :raises CommandFailed: if the node is running.
     :raises ConsensusError: see :class:`DirectoryBackup`.
     """
-    directory = DataDirectory(path)
-    if not os.path.isdir(os.path.join(path, "snap")):  # a snapshot is worth saving even if the whole log is lost
-        directory.require()
+    path = directory.path
+    _require_stores(directory)
     with ExitStack() as stack:
         with suppress(FileNotFoundError):  # a copy of the directory may lack the file
             lock = stack.enter_context(open(os.open(directory.layout.lock, os.O_RDONLY | os.O_NONBLOCK), "rb"))
@@ -107,7 +119,7 @@ def _from_directory(path: str, write: _Write) -> None:
                 process = lock.read(32).decode("ascii", "replace").strip()
                 text = f"{path}: the node is running, as process {process}; stop it first"
                 raise CommandFailed(text, ExitCode.DATA_DIRECTORY) from None
-        backup = DirectoryBackup(directory.files, directory.path)
+        backup = DirectoryBackup(directory.files, path, directory.snapshots)
         origin = backup.identity.origin
         for data in backup.contents(decode_members(origin)[0] if origin else ""):
             write(data)
@@ -215,8 +227,10 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
     header, end = backup.header, backup.end
     is_class = application_of(end.membership) and "evaluated" in shapes_in(end.membership.schema)
     version = "" if is_class else f", version {end.membership.levels.application}"
+    is_damaged = header.directory is not None and header.directory.damage
+    verdict = out.warning("from a damaged directory") if is_damaged else out.good("whole")
     lines = [
-        f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {out.good('whole')}",
+        f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {verdict}",
         f"  cluster      {header.cluster_id.hex()}" + (f", {header.cluster_name!r}" if header.cluster_name else ""),
         f"  application  {application_of(end.membership) or 'unknown'}{version}",
         f"  state        as of entry {end.last.index} (term {end.last.term}), {at_time(end.time_ms)}",
@@ -278,11 +292,19 @@ def left_out(directory: DirectorySummary) -> str:
     help="Save the state of one member, without asking the leader. The newest writes may be missing.",
 )
 @click.option("--directory", type=DIRECTORY, metavar="DIR", help="Save the data directory of a stopped node.")
+@SNAPSHOTS
 @click.option("--verify", is_flag=True, help="Verify FILE and describe it, instead of taking a backup.")
 @cluster_command
 @click.pass_context
 def backup_command(
-    ctx: click.Context, remote: Remote, out: Output, path: str, stale: bool, directory: str | None, verify: bool
+    ctx: click.Context,
+    remote: Remote,
+    out: Output,
+    path: str,
+    stale: bool,
+    directory: str | None,
+    snapshots: str | None,
+    verify: bool,
 ) -> None:
     """Save the state of a running cluster in FILE, or write it to standard output if FILE is "-".
 
@@ -292,8 +314,8 @@ def backup_command(
     --directory saves what is intact in the data of a stopped node, and changes nothing there. It reports what it had to
     leave out.
 
-    Exit codes: 0 complete, 4 the node of DIR is running, 5 FILE is damaged or nothing in DIR is intact, 14 the cluster
-    does not respond or refuses.
+    Exit codes: 0 complete, 1 DIR has no log, 4 the node of DIR is running or has its data elsewhere, 5 FILE is damaged
+    or nothing in DIR is intact, 14 the cluster does not respond or refuses.
     """
     if verify + stale + (directory is not None) > 1:
         raise click.UsageError("--stale, --directory and --verify cannot be combined")
@@ -301,6 +323,13 @@ def backup_command(
         ctx.exit(check(path, out))
     if directory is not None and path != "-" and Path(path).resolve().is_relative_to(Path(directory).resolve()):
         raise click.UsageError(f"{path} is in the data directory; choose another place")
-    source = partial(_from_cluster, remote, stale) if directory is None else partial(_from_directory, directory)
+    if directory is None and snapshots is not None:
+        raise click.UsageError("--snapshots needs --directory")
+    found = None if directory is None else DataDirectory(directory, snapshots)
+    source = partial(_from_cluster, remote, stale) if found is None else partial(_from_directory, found)
     # If the backup goes to standard output, messages go to standard error.
-    ctx.exit(take(source, path, out.on(sys.stderr) if path == "-" else out, remote.long_timeout))
+    code = take(source, path, out.on(sys.stderr) if path == "-" else out, remote.long_timeout)
+    if found is not None and not found.has_log:
+        out.note(f"the backup has only a snapshot, and lacks every later write; {found.ask_for_log}")
+        code = ExitCode.HARMLESS
+    ctx.exit(code)

@@ -49,3 +49,8 @@ def common_options(command: Callable[..., Any]) -> Callable[..., Any]:
         return command(out=Output(as_json, None if color == "auto" else color == "always"), **given)
 
     return with_output
+
+
+SNAPSHOTS = click.option(
+    "--snapshots", type=DIRECTORY, metavar="DIR", help="The directory of the node's snapshot store, if it has its own."
+)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from operator import attrgetter
 from tempfile import TemporaryDirectory
@@ -38,10 +38,14 @@ def load_application(config: NodeConfig) -> Application:
 def check_application(application: Application, config: NodeConfig, cluster_id: bytes) -> ReleaseCheck:
     """Check an application against a node's settings and its data directory; see :func:`check_state`.
 
+    The data is checked only if all of it is in our files.
+
     :raises ConfigError: if the initial state is too large.
     :raises StorageFailed: if the data directory cannot be read.
     """
     declaration_of(application, application.make_machine()).check_config(config.consensus)
+    if config.own_stores:
+        return ReleaseCheck()
     return check_state(application, saved_state(RealFileSystem(), config.data_dir), cluster_id)
 
 
@@ -71,7 +75,7 @@ def check_state(
                 copy.load(saved)
                 return copy.check(cluster_id)
     except (ValueError, ChangesDiffer) as error:
-        return ReleaseCheck(f"it cannot load the data: {_one_line(error)}")
+        return ReleaseCheck(f"it cannot load the data: {one_line(error)}")
     return ReleaseCheck()
 
 
@@ -86,16 +90,7 @@ def application_named(name: str, source: str) -> Application:
     def refuse(rule: str) -> ConfigFileError:
         return ConfigFileError(source, "node.application", name, rule)
 
-    module_name, _, attribute = _BUNDLED.get(name, name).partition(":")
-    try:
-        found: Any = importlib.import_module(module_name)
-    except Exception as error:
-        hint = _search_path_hint(error.name or "") if isinstance(error, ModuleNotFoundError) else ""
-        raise refuse(f"{module_name} cannot be imported ({_one_line(error)}){hint}") from error
-    for step in attribute.split("."):
-        if not hasattr(found, step):
-            raise refuse(f"{getattr(found, '__name__', found)} has no attribute {step}")
-        found = getattr(found, step)
+    found = imported(_BUNDLED.get(name, name), refuse)
     try:
         found = as_application(found)
     except TypeError as error:
@@ -103,12 +98,30 @@ def application_named(name: str, source: str) -> Application:
     try:
         machine = found.make_machine()
     except Exception as error:
-        raise refuse(f"cannot create its state machine ({_one_line(error)})") from error
+        raise refuse(f"cannot create its state machine ({one_line(error)})") from error
     try:
         declaration_of(found, machine)
     except (TypeError, ValueError) as error:
         raise refuse(str(error)) from error
     return as_application(found)
+
+
+def imported(name: str, refuse: Callable[[str], ConfigFileError]) -> Any:
+    """Return the object that ``package.module:attribute`` names.
+
+    :param refuse: returns the error for a reason why there is no such object.
+    """
+    module_name, _, attribute = name.partition(":")
+    try:
+        found: Any = importlib.import_module(module_name)
+    except Exception as error:
+        hint = _search_path_hint(error.name or "") if isinstance(error, ModuleNotFoundError) else ""
+        raise refuse(f"{module_name} cannot be imported ({one_line(error)}){hint}") from error
+    for step in attribute.split("."):
+        if not hasattr(found, step):
+            raise refuse(f"{getattr(found, '__name__', found)} has no attribute {step}")
+        found = getattr(found, step)
+    return found
 
 
 def is_name_of(name: str, application: object) -> bool:
@@ -157,12 +170,13 @@ def blamed_on(function: object, key: str, source: str) -> Iterator[None]:
         yield
     except Exception as error:
         _log.failure("{key} has failed", key=key)
-        raise ConfigFileError(source, key, _name_of(function), f"fails with {_one_line(error)}") from error
+        raise ConfigFileError(source, key, _name_of(function), f"fails with {one_line(error)}") from error
 
 
 def _name_of(function: object) -> str:
     return getattr(function, "__qualname__", type(function).__qualname__)
 
 
-def _one_line(error: Exception) -> str:
+def one_line(error: Exception) -> str:
+    """Return the class and the text of an error."""
     return " ".join(f"{type(error).__name__}: {error}".split())

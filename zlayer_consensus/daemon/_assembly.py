@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 import sys
 from collections.abc import Callable
 from functools import partial
@@ -14,17 +13,16 @@ from zope.interface.interfaces import IMethod
 
 from .._access.admission import RequestKind, TimeBudget
 from .._config.clients import Clients
+from .._config.tables import TRANSPORTS
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
-from .._util.sync import replace_file
-from ..errors import StorageFailed, WrongIdentity
-from ..network import INetwork, ITransport
+from ..network import HttpNetwork, INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
 from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore
 from ._api._host import Host, Listener, make_host
 from ._api._monitoring._components import Components
 from ._api._page import PageResource
 from ._api._web._errors import ErrorResponses
-from ._application import blamed_on
+from ._application import blamed_on, imported, one_line
 from ._config._model import NodeConfig
 
 _RECOVERING: Final = b'{"status":"recovering","health":"false","reason":"RECOVERING"}\n'
@@ -35,7 +33,7 @@ class Replacements(NamedTuple):
 
     log_store: Callable[..., ILogStore] | None = None
     state_machine: Callable[..., IStateMachineStore] | None = None
-    transport: Callable[[Any], ITransport] | None = None
+    transport: Callable[[Any], ITransport | HttpNetwork] | None = None
 
     @classmethod
     def of(cls, log_store: Any, state_machine: Any, transport: Any) -> Replacements:
@@ -48,6 +46,49 @@ class Replacements(NamedTuple):
             if make is not None and not callable(make):
                 raise TypeError(f"{name} must be a class, or a function that creates one, not {make!r}")
         return replacements
+
+    @classmethod
+    def named_in(cls, config: NodeConfig) -> Replacements:
+        """Import those that a configuration names. Any error of theirs is reported as an error of that setting.
+
+        :raises ConfigFileError: if one cannot be imported.
+        """
+        transport = "" if config.transport in TRANSPORTS else config.transport
+        return cls(
+            _named(config, "storage.log_store", config.storage.log_store, ILogStore),
+            _named(config, "storage.snapshot_store", config.storage.snapshot_store, IStateMachineStore),
+            _named(config, "node.transport", transport, ITransport),
+        )
+
+    def store_names(self) -> dict[str, str]:
+        """Return the names of the stores' factories, by ``log`` and ``snapshot``."""
+        factories = {"log": self.log_store, "snapshot": self.state_machine}
+        return {kind: _name_of(each) for kind, each in factories.items() if each is not None}
+
+
+def _named(config: NodeConfig, key: str, name: str, contract: Any) -> Callable[..., Any] | None:
+    if not name:
+        return None
+    refuse = partial(config.sources.error, key, name)
+    if not callable(factory := imported(name, refuse)):
+        raise refuse("must be a class, or a function that creates one")
+
+    def make(*arguments: object, **keywords: object) -> object:
+        try:
+            check_part("it", contract, part := factory(*arguments, **keywords))
+        except Exception as error:
+            raise refuse(f"cannot be used ({one_line(error)})") from error
+        return part
+
+    make.__module__, _, make.__qualname__ = name.partition(":")
+    return make
+
+
+def _name_of(factory: Any) -> str:
+    """Return ``module:attribute``. The ``repr`` of a ``partial`` might show a password."""
+    factory = factory.func if isinstance(factory, partial) else factory
+    named = factory if hasattr(factory, "__qualname__") else type(factory)
+    return f"{named.__module__}:{named.__qualname__}"
 
 
 def make_stores(
@@ -85,28 +126,6 @@ def check_part(argument: str, contract: Any, part: object) -> None:
             raise TypeError(f"{argument} has returned an {name} without the method {member}")
         if member == "write" and inspect.iscoroutinefunction(getattr(part, member)):
             raise TypeError(f"{argument} has returned an {name} whose write is a coroutine: it must return a Deferred")
-
-
-def check_log_store(directory: str, is_own: bool, has_our_log: bool) -> None:
-    """Refuse a data directory that was used with the other kind of log store, whose log would seem lost. Blocks.
-
-    :param is_own: whether the program has given a log store. The directory is marked then.
-    :param has_our_log: whether it has the log of a cluster in our files, which the program's store may use, too.
-    :raises WrongIdentity: if it is refused.
-    """
-    mark = os.path.join(directory, "own-log-store")
-    if os.path.exists(mark):
-        if not is_own and not has_our_log:
-            found = f"a log_store of the program's own; pass that again, or delete {mark} if it has no data"
-            raise WrongIdentity(directory, "log store", "a log in files", found)
-    elif is_own:
-        if has_our_log:
-            found = f"a log in files; drop log_store, or create the empty file {mark} if that store uses these files"
-            raise WrongIdentity(directory, "log store", "that of log_store", found)
-        try:
-            replace_file(mark, b"", 0o600)
-        except OSError as error:
-            raise StorageFailed("write", mark, error.strerror or str(error)) from error
 
 
 def build_node(

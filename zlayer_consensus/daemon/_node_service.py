@@ -28,7 +28,7 @@ from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from ..errors import ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
-from ..network import ITransport
+from ..network import HttpNetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember, as_application
 from ..storage import (
     FileLogStore,
@@ -38,6 +38,7 @@ from ..storage import (
     IStateMachineStore,
     RealFileSystem,
     ThreadExecutor,
+    mark_own_stores,
     read_identity,
 )
 from ._api._monitoring._components import Components
@@ -50,8 +51,6 @@ from ._assembly import (
     Recovering,
     Replacements,
     build_node,
-    check_log_store,
-    check_part,
     client_host,
     client_site,
     initial_members,
@@ -107,7 +106,7 @@ def node_service(
     tls: Mapping[str, Mapping[str, Any]] | None = None,
     clients: Mapping[str, Mapping[str, Any]] | None = None,
     backup: Mapping[str, Any] | None = None,
-    transport: str | Callable[[Any], ITransport] = "stream",
+    transport: str | Callable[[Any], ITransport | HttpNetwork] = "stream",
     log_store: Callable[..., ILogStore] | None = None,
     state_machine: Callable[..., IStateMachineStore] | None = None,
     exit_on_failure: bool = False,
@@ -142,7 +141,9 @@ def node_service(
     :param backup: the schedule of backups, as in the table ``[backup]`` (:doc:`/howto/backup`).
     :param transport: how the node calls its peers: ``stream``, ``http`` or ``quic`` (:doc:`/howto/regions`). Or
         ``transport(reactor)`` returns an :class:`~zlayer_consensus.network.ITransport` of your own
-        (:doc:`/howto/transports`). It has to authenticate the peers itself, and ``tls`` must have no ``peer``.
+        (:doc:`/howto/transports`). It has to authenticate the peers itself, and ``tls`` must have no ``peer``. If
+        it returns an :class:`~zlayer_consensus.HttpNetwork`, no port is bound for peers, and you mount
+        :func:`~zlayer_consensus.raft_service_resource` in your own site (:ref:`peer-token`).
     :param log_store: ``log_store(directory, node_id, reactor=reactor)`` returns a log store of your own
         (:doc:`/howto/storage`). By default it is a :class:`~zlayer_consensus.FileLogStore`.
     :param state_machine: ``state_machine(directory, machine, reactor=reactor)`` returns a store of your own for the
@@ -150,8 +151,8 @@ def node_service(
     :param exit_on_failure: whether the process ends if a setting is wrong, or the node stops by itself. It prints the
         reason, and ends at once with the daemon's exit code (:ref:`exit-codes`): no ``finally`` clause and no
         ``atexit`` function runs. A program that has to clean up waits for ``when_stopped`` instead.
-    :raises TypeError: if ``application`` is not one, or a part of your own does
-        not provide its interface.
+    :raises TypeError: if ``application`` is not one, the reactor is a fake, or a part of your own does not provide its
+        interface.
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
@@ -182,6 +183,11 @@ def _embedded(
     replacements: Replacements = Replacements(),
 ) -> NodeService[Request, Response, State]:
     """Create the service of a node in a process that belongs to another program."""
+    if not hasattr(reactor, "callFromThread"):
+        raise TypeError(
+            f"a node's service uses files, sockets and threads, so it needs a real reactor, not a "
+            f"{type(reactor).__name__}. To test on a manual clock, use zlayer_consensus.testing.Cluster"
+        )
     application = as_application(_NO_APPLICATION if application is None else application)
     try:
         service = NodeService(configure(), application, reactor, replacements=replacements)
@@ -223,21 +229,21 @@ class NodeService(Service, Generic[Request, Response, State]):
         owned: OwnedProcess | None = None,
         replacements: Replacements = Replacements(),
     ) -> None:
-        config, self._cluster_in_files, self._ignored = effective_config(config)
+        config, _, self._ignored = effective_config(config)
+        if not any(replacements):
+            replacements = Replacements.named_in(config)
         self._config = config
         self._application = application
         self._reactor = reactor
         # An embedded node leaves half of the descriptors to its host.
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
         budget = TimeBudget(reactor)
-        transport: ITransport
-        if replacements.transport is None:
-            transport = make_transport(config, reactor, limits.peers)
-        else:
-            check_part("transport", ITransport, transport := replacements.transport(reactor))
+        transport = make_transport(config, reactor, limits.peers, replacements.transport, may_be_mounted=owned is None)
+        self.listens_for_peers = ITransport.providedBy(transport)
+        """:meta private:"""
         self._peer_listener = PeerListener(transport, config, reactor)
         log_store, snapshots = make_stores(config, application, reactor, replacements)
-        self._has_own_log = replacements.log_store is not None
+        self._own_stores = replacements.store_names()
         stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), transport, reactor, budget
@@ -269,7 +275,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             syncs={
                 name: each.syncs for name, each in stores.items() if isinstance(each, FileLogStore | FileStateMachine)
             },
-            traffic=transport.traffic if isinstance(transport, TcpTransport) else None,
+            traffic=transport.traffic if isinstance(transport, TcpTransport | HttpNetwork) else None,
             backups=self._backups,
             may_start_empty=config.may_start_empty,
         )
@@ -392,9 +398,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         await self._peer_listener.listening()
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
-        await in_thread(
-            self._reactor, check_log_store, config.data_dir, self._has_own_log, bool(self._cluster_in_files)
-        )
+        await in_thread(self._reactor, mark_own_stores, config.data_dir, self._own_stores)
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
@@ -419,7 +423,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             peer=config.peer_address,
             client=config.client_address,
         )
-        if not self._has_own_log:
+        if "log" not in self._own_stores:
             self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
         if node.cluster_id or not config.join:
             # A node that belongs to a cluster creates none; it only takes the members' addresses from the list.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec import UNSET
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.defer import Deferred, maybeDeferred, succeed
 from twisted.internet.error import CannotListenError
@@ -16,6 +17,7 @@ from ..errors import AddressInUse
 from ..network import (
     Envelope,
     HttpNetwork,
+    INetwork,
     IRaftService,
     ITransport,
     Progress,
@@ -25,25 +27,44 @@ from ..network import (
     raft_site,
 )
 from ..node import describe
+from ._assembly import check_part
 from ._config._model import NodeConfig
 from ._process._listen import SiteListener
 
 
-def make_transport(config: NodeConfig, reactor: Any, connections: int) -> TcpTransport:
-    """Return the transport that the configuration chooses.
+def make_transport(
+    config: NodeConfig, reactor: Any, connections: int, own: Callable[[Any], Any] | None, *, may_be_mounted: bool
+) -> ITransport | HttpNetwork:
+    """Return the transport that the program or the configuration chooses.
 
     :param connections: the maximum number of connections that peers may open.
+    :param own: creates the program's own transport.
+    :param may_be_mounted: whether the program can serve the peers in a site of its own. A network is enough then.
+    :raises TypeError: if ``own`` returns something else.
+    :raises ConfigFileError: if the members' token is also that of a client.
     """
-    if config.transport == "quic":
-        return _QuicTransport(config, reactor, connections)
-    return TcpTransport(config, reactor, connections, {"stream": StreamNetwork, "http": HttpNetwork}[config.transport])
+    if own is None:
+        if config.transport == "quic":
+            return _QuicTransport(config, reactor, connections)
+        kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
+        return TcpTransport(config, reactor, connections, kind)
+    transport: ITransport | HttpNetwork = own(reactor)
+    if not (may_be_mounted and isinstance(transport, HttpNetwork)):
+        check_part("transport", ITransport, transport)
+    elif config.clients and (client := config.clients.identify(transport.authorization(), str)):
+        rule = "is also the members' token, so this client could act as a member; give it another one"
+        raise config.sources.error(f"clients.{client.name}.token", UNSET, rule)
+    return transport
 
 
 class PeerListener:
-    """Has a transport listen at ``listen.peer``. The transport's methods may take time, fail or hang."""
+    """Has a transport listen at ``listen.peer``. The transport's methods may take time, fail or hang.
 
-    def __init__(self, transport: ITransport, config: NodeConfig, reactor: Any) -> None:
-        self._transport = transport
+    A network that is no ``ITransport`` binds nothing, because the program serves the peers in its own site.
+    """
+
+    def __init__(self, network: INetwork, config: NodeConfig, reactor: Any) -> None:
+        self._transport: ITransport | None = ITransport(network, None)
         self._config = config
         self._reactor = reactor
         self._listening: Deferred[object] = succeed(None)
@@ -56,6 +77,8 @@ class PeerListener:
 
         :raises AddressInUse: if the transport fails at once.
         """
+        if self._transport is None:
+            return None
         self._listening = self._call(self._transport.listen, node, self._config.peer_endpoint)
         _ = self._listening.addCallbacks(self._listened, self._failed)
         if self._error is not None:
@@ -86,7 +109,7 @@ class PeerListener:
     async def close(self) -> None:
         """Stop listening, and close the connections that peers have opened. It also works without :meth:`listen`."""
         self._listening.cancel()
-        if self._listens:
+        if self._transport is not None and self._listens:
             await self._call(self._transport.stop_listening)
 
     def _call(self, method: Callable[..., Any], *arguments: object) -> Deferred[object]:

@@ -119,7 +119,9 @@ class Options(usage.Options):
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
+        from ..storage import check_own_stores
         from ._application import check_application, load_application
+        from ._assembly import Replacements
         from ._config._effective import effective_config
         from ._process._exit import exit_on_error
         from ._process._failure import print_error
@@ -127,6 +129,8 @@ class Options(usage.Options):
         application = load_application(self.settings)
         with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
+            Replacements.named_in(config)
+            check_own_stores(config.data_dir, config.own_stores)
             found = check_application(application, config, cluster_id)
         if found.error:
             print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")
@@ -142,8 +146,12 @@ class Options(usage.Options):
             print(line)
         if overrides := config.sources.overrides():
             print(f"the environment sets {overrides}")
+        for kind, name in config.own_stores.items():
+            print(f"not checked: the data in the {kind} store {name}; try the application with zconsensus check")
         if cluster_id:
             does = f"it belongs to cluster {cluster_id.hex()}"
+        elif "log" in config.own_stores:
+            does = "only its log store knows whether it belongs to a cluster"
         elif config.join:
             does = f"on its first start it joins the cluster of {', '.join(config.join)}"
         elif config.existing:

@@ -84,3 +84,6 @@ from ._snapshots.format import decode_manifest as decode_manifest
 from ._snapshots.format import encode_manifest as encode_manifest
 from ._verified import verify_machine as verify_machine
 from ._offline.inspect_state import any_membership as any_membership
+from ._own_stores import check_own_stores as check_own_stores
+from ._own_stores import mark_own_stores as mark_own_stores
+from ._own_stores import own_stores as own_stores

@@ -81,7 +81,8 @@ class ApplyContext(NamedTuple):
 class ILogStore(Interface):
     """The log, with term, vote and commit index.
 
-    Call ``open`` once and first, ``close`` last. If any method fails, except with
+    Creating a store must open nothing, because twistd forks afterwards. Call ``open`` once and first, and ``close``
+    last. If any method fails, except with
     :class:`~zlayer_consensus.errors.LogCompacted`, every later call fails with the same error, because the state on
     disk is unknown; the node stops. This includes :class:`~zlayer_consensus.errors.StorageFull`, which is raised only
     when the reserve is used up as well. Before that, the store reports ``full``, so that the node can reduce its writes

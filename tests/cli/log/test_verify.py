@@ -212,6 +212,7 @@ class VerifyTests(CliTestCase):
         save_snapshot(self.data, 70)
         self.assertIn("before the node's own snapshot", self.verdict("verify", exit_code=5)["rule"])
         shutil.rmtree(self.data / "snap")
+        (self.data / "snap").mkdir()
         purge(self.data, 30)
         found = self.verdict("verify", exit_code=5)
         self.assertIn("no snapshot", found["rule"])

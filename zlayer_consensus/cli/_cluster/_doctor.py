@@ -12,7 +12,7 @@ from ...errors import ExitCode
 from .._options import common_options
 from .._output import Output, amount
 from ._doctor_cluster import examine_cluster, examine_setup, works
-from ._doctor_node import examine_node, load_node
+from ._doctor_node import NOT_CHECKED, examine_node, load_node
 from ._finding import Finding, first_error, show_findings
 from ._remote import cluster_options, remote_from
 from ._survey import Response, check_writes, query_members
@@ -59,5 +59,7 @@ def _verdict(findings: Sequence[Finding], out: Output) -> int:
     errors, warnings = (sum(each.severity == severity for each in findings) for severity in ("error", "warning"))
     code = first_error(findings) or (ExitCode.HARMLESS if warnings else ExitCode.OK)
     summary = f"{amount(errors, 'error')}, {amount(warnings, 'warning')}" if code else out.good("nothing is wrong")
+    if not code and any(each.problem == NOT_CHECKED for each in findings):
+        summary += " with what was checked"
     out.put("verdict", {"errors": errors, "warnings": warnings, "exit_code": code}, summary)
     return code

@@ -16,7 +16,7 @@ from ..._http import use_bbr
 from ..._util.sync import sync_data
 from ...daemon import NodeConfig, bound_to, connection_limits, effective_config, load_config
 from ...errors import ClusterUnreachable, ConfigError, ExitCode, StorageError, StorageFailed
-from ...storage import RealFileSystem
+from ...storage import RealFileSystem, own_stores
 from .._log._directory import DataDirectory, as_owner
 from .._output import size
 from ._doctor_cluster import examine_cluster
@@ -28,6 +28,7 @@ _SLOW_SECONDS = 0.01
 _WRITES = 20
 _FEW_FILES = 4096
 _NO_START = "The node does not start."
+NOT_CHECKED = "was not checked"
 
 
 def load_node(path: str) -> NodeConfig | Finding:
@@ -61,7 +62,9 @@ def _data_dir(path: str, directory: str) -> str:
 def examine_node(config: NodeConfig, responses: Sequence[Response]) -> list[Finding]:
     """Return the problems of this machine and its node, and then those of the cluster."""
     findings = [*_configuration(config), *_disk(config), *_open_files(), *_congestion_control(config)]
-    process = DataDirectory(config.data_dir).process
+    directory = DataDirectory(config.data_dir)
+    findings += _unchecked(config, directory.own_stores | config.own_stores)
+    process = directory.process
     own = next((each for each in responses if each.address == config.client_address), None)
     if own is not None and isinstance(own.error, ClusterUnreachable):
         responses = [each for each in responses if each is not own]
@@ -73,9 +76,22 @@ def examine_node(config: NodeConfig, responses: Sequence[Response]) -> list[Find
     return [*findings, *examine_cluster(responses)]
 
 
+def _unchecked(config: NodeConfig, stores: dict[str, str]) -> Iterator[Finding]:
+    """Yield a note for each store of the user's own."""
+    for kind, name in stores.items():
+        yield Finding(
+            ExitCode.OK,
+            f"The {kind} store {name}",
+            NOT_CHECKED,
+            f"Permissions, speed and free space were checked only for {config.data_dir}.",
+            "check its data with its own tools",
+        )
+
+
 def _not_running(config: NodeConfig, responses: Sequence[Response]) -> Finding:
     """Return the finding for a node that is not running. It is only a note before the cluster's first start."""
-    is_new = not os.path.exists(f"{config.data_dir}/identity") and not any(each.status for each in responses)
+    has_started = os.path.exists(f"{config.data_dir}/identity") or own_stores(config.data_dir)
+    is_new = not has_started and not any(each.status for each in responses)
     return Finding(
         ExitCode.OK if is_new else ExitCode.UNAVAILABLE,
         f"This node, {config.name or config.node_id},",

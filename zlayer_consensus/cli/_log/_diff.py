@@ -159,7 +159,12 @@ def _equal(out: Output, sides: tuple[_Side, _Side], first: int, last: int, bound
         text += f"; {ahead.name} has {amount(abs(one.last - other.last), 'entry')} more"
     if boundary:
         text += f"; nothing up to {boundary} can be compared, as it was purged"
-    return _result(out, ExitCode.OK, "equal", text, {"first": first, "last": last, "compared": count})
+    code = _result(out, ExitCode.OK, "equal", text, {"first": first, "last": last, "compared": count})
+    out.text(
+        "Only the logs were compared. The states can still differ, for example if apply is not deterministic. "
+        "Running members compare their states, and zconsensus status shows the result."
+    )
+    return code
 
 
 def _purged_differently(out: Output, sides: tuple[_Side, _Side], boundary: int) -> ExitCode:

@@ -12,7 +12,16 @@ from contextlib import contextmanager
 from typing import TypeVar
 
 from ...errors import NoLog, StorageCorrupt, StorageError, StorageFailed
-from ...storage import Findings, Identity, IFileSystem, Layout, ReadOnlyFileSystem, RealFileSystem, examine_log
+from ...storage import (
+    Findings,
+    Identity,
+    IFileSystem,
+    Layout,
+    ReadOnlyFileSystem,
+    RealFileSystem,
+    examine_log,
+    own_stores,
+)
 
 _T = TypeVar("_T")
 _PAUSE = 0.05
@@ -88,14 +97,27 @@ class DataDirectory:
     """The directory with a node's log and snapshots.
 
     :param path: its path.
+    :param snapshots: the directory that was given to the snapshot store, if that is another one.
     :param sleep: blocks for a number of seconds.
     """
 
     def __init__(
-        self, path: str, *, files: IFileSystem | None = None, sleep: Callable[[float], None] = time.sleep
+        self,
+        path: str,
+        snapshots: str | None = None,
+        *,
+        files: IFileSystem | None = None,
+        sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self.path = path.rstrip("/") or "/"
         self.files: IFileSystem = ReadOnlyFileSystem(RealFileSystem() if files is None else files)
+        self.snapshots = self.path if snapshots is None else snapshots.rstrip("/") or "/"
+        self.own_stores = own_stores(self.path)
+        """The names of the stores that keep the node's data outside our files, by ``log`` and ``snapshot``."""
+        if snapshots is not None:
+            self.own_stores.pop("snapshot", None)
+            if not self.files.exists(f"{self.snapshots}/snap"):
+                raise NoLog(f"{self.snapshots} holds no snapshots: it has no directory snap")
         self.layout = Layout(self.path)
         self.process = lock_holder(self.layout.lock)
         self.running = None if self.process is None else self.process != 0
@@ -105,12 +127,35 @@ class DataDirectory:
     @property
     def verify_command(self) -> str:
         """The command line that verifies this directory, for messages."""
-        return shlex.join(["zconsensus", "log", "verify", self.path])
+        other = [] if self.snapshots == self.path else ["--snapshots", self.snapshots]
+        return shlex.join(["zconsensus", "log", "verify", self.path, *other])
+
+    @property
+    def unseen_snapshots(self) -> str:
+        """Why the node's snapshots cannot be read, as a clause; empty if they can."""
+        if name := self.own_stores.get("snapshot"):
+            return f"the node keeps its snapshots in {name}, which this tool cannot read"
+        if self.files.exists(f"{self.snapshots}/snap"):  # our store makes it when it is opened
+            return ""
+        return (
+            f"{self.path} has no directory snap; if the node keeps its snapshots in another directory, name that with "
+            "--snapshots"
+        )
 
     def name(self, path: str) -> str:
         """Return a path relative to the directory, for messages."""
         prefix = f"{self.path}/"
         return path[len(prefix) :] if path.startswith(prefix) else path
+
+    @property
+    def has_log(self) -> bool:
+        """Whether the directory has any file of a log."""
+        return self.files.exists(f"{self.path}/identity") or self.files.exists(self.layout.wal)
+
+    @property
+    def ask_for_log(self) -> str:
+        """What to do about a directory that has only snapshots, as a clause."""
+        return f"if the log is in another directory, name that one, and add --snapshots {shlex.quote(self.path)}"
 
     def require(self) -> None:
         """Check that the directory has a log.
@@ -122,7 +167,11 @@ class DataDirectory:
             raise NoLog(f"{self.path} does not exist")
         if not os.path.isdir(self.path):
             raise NoLog(f"{self.path} is not a directory")
-        if not files.exists(f"{self.path}/identity") and not files.exists(self.layout.wal):
+        if name := self.own_stores.get("log"):
+            raise NoLog(f"{self.path} holds no log that this tool can read: the node keeps it in {name}")
+        if not self.has_log:
+            if files.exists(f"{self.path}/snap"):
+                raise NoLog(f"{self.path} holds snapshots, but no log; {self.ask_for_log}")
             found = sorted(map(os.path.dirname, glob.glob(f"{glob.escape(self.path)}/*/identity")))
             below = f"; did you mean {' or '.join(found)}?" if found else ""
             raise NoLog(f"{self.path} holds no log: it has neither identity nor wal{below}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from .._options import DIRECTORY, common_options
+from .._options import DIRECTORY, SNAPSHOTS, common_options
 from .._output import Output
 from ._diff import diff
 from ._directory import DataDirectory
@@ -100,22 +100,24 @@ def dump_command(
 
 @log_command.command("verify")
 @_DIRECTORY
+@SNAPSHOTS
 @common_options
 @click.pass_context
-def verify_command(ctx: click.Context, directory: str, out: Output) -> None:
+def verify_command(ctx: click.Context, directory: str, snapshots: str | None, out: Output) -> None:
     """Check every record and every snapshot, and show whether the node would start."""
 
-    ctx.exit(verify(DataDirectory(directory), out))
+    ctx.exit(verify(DataDirectory(directory, snapshots), out))
 
 
 @log_command.command("stat")
 @_DIRECTORY
+@SNAPSHOTS
 @common_options
 @click.pass_context
-def stat_command(ctx: click.Context, directory: str, out: Output) -> None:
+def stat_command(ctx: click.Context, directory: str, snapshots: str | None, out: Output) -> None:
     """Show identity, term, vote, segments and snapshots."""
 
-    ctx.exit(stat(DataDirectory(directory), out))
+    ctx.exit(stat(DataDirectory(directory, snapshots), out))
 
 
 @log_command.command("diff")

@@ -27,7 +27,7 @@ from .._output import Output, amount, at_time, passed, printable
 from ._directory import DataDirectory
 from ._dump import segment_fields, segment_text
 from ._payload import describe_membership, plain_membership
-from ._verdict import Verdict, fit, judge, refusal, show_verdict
+from ._verdict import Verdict, fit, judge, refusal, show_verdict, without_snapshots
 
 _HARD_STATE_AT = 120
 """Offset of term, vote and commit in a segment's header."""
@@ -49,8 +49,9 @@ def stat(directory: DataDirectory, out: Output) -> ExitCode:
             verdict = replace(refusal(directory, damage), opening=verdict.opening)
     else:
         _show_bare_segments(directory, out)
-    broken = _snapshots(directory, out)
-    if broken is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
+    if directory.unseen_snapshots:
+        verdict = without_snapshots(directory, verdict)
+    elif (broken := _snapshots(directory, out)) is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
         verdict = broken
     elif identity is not None and found is not None:
         try:
@@ -219,7 +220,7 @@ def _show_gap(out: Output, first: int, last: int) -> None:
 
 def _snapshots(directory: DataDirectory, out: Output) -> Verdict | None:
     """Print the snapshots; return the verdict for a damaged one, if any."""
-    snapshots, _ = list_snapshots(directory.files, directory.path)
+    snapshots, _ = list_snapshots(directory.files, directory.snapshots)
     out.text(f"{out.heading('snapshots')}  {len(snapshots) or 'none'}")
     worst: Verdict | None = None
     for each in snapshots:
@@ -264,7 +265,7 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
         path = f"{layout.quarantine}/{each}"
         size, name = files.size(path), directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
-    leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.path)[1]]
+    leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.snapshots)[1]]
     if files.exists(f"{layout.directory}/{IDENTITY_NAME}.tmp"):
         leftovers.append(f"{layout.directory}/{IDENTITY_NAME}.tmp")
     for path in leftovers:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from ...errors import ExitCode, StorageCorrupt, StorageError, WrongIdentity
@@ -36,8 +36,9 @@ _TORN_RULE = "the last record is incomplete: a sector of it was never written, a
 class Verdict:
     """The condition of a data directory.
 
-    :param verdict: ``clean``, ``torn``, ``rot`` or ``unreadable``.
-    :param opening: what a start of the node would do: ``opens``, ``cuts the torn tail`` or ``refuses``.
+    :param verdict: ``clean``, ``torn``, ``rot``, ``unreadable``, or ``incomplete`` if the snapshots were not seen.
+    :param opening: what a start of the node would do: ``opens``, ``cuts the torn tail``, ``refuses`` or
+        ``unknown``.
     :param rule: the rule on which the verdict is based.
     :param file, offset: where the problem is.
     :param first_index, last_index: the entries at risk, up to the end of the log if ``last_index`` is None.
@@ -83,6 +84,14 @@ def judge(directory: DataDirectory) -> tuple[Identity | None, Findings | None, V
     )  # fmt: skip
 
 
+def without_snapshots(directory: DataDirectory, verdict: Verdict) -> Verdict:
+    """Return what is left of the verdict on a log, if the node's snapshots cannot be read."""
+    if verdict.verdict == "clean":
+        rule = f"the log is intact, but no snapshot was checked: {directory.unseen_snapshots}"
+        return Verdict("incomplete", "unknown", rule, exit_code=ExitCode.HARMLESS)
+    return verdict if verdict.opening == "refuses" else replace(verdict, opening="unknown")
+
+
 def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | None]:
     """Check that the log continues the newest snapshot, and that both belong to the same member.
 
@@ -91,7 +100,7 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
     """
 
     def newest() -> Manifest | None:
-        snapshots, _ = list_snapshots(directory.files, directory.path)
+        snapshots, _ = list_snapshots(directory.files, directory.snapshots)
         return snapshots[-1].manifest if snapshots else None
 
     def read() -> tuple[bool, Manifest | None]:
@@ -144,7 +153,7 @@ def show_verdict(out: Output, verdict: Verdict, **more: Any) -> None:
     out.put("verdict", {**asdict(verdict), **more})
     if out.as_json:
         return
-    style = {"clean": out.good, "torn": out.warning}.get(verdict.verdict, out.bad)
+    style = {"clean": out.good, "torn": out.warning, "incomplete": out.warning}.get(verdict.verdict, out.bad)
     out.text(f"{out.heading('verdict')}  {style(verdict.verdict)}; a start of the node {_start(verdict)}")
     if verdict.rule:
         out.text(f"  rule    {printable(verdict.rule)}")
@@ -161,4 +170,6 @@ def show_verdict(out: Output, verdict: Verdict, **more: Any) -> None:
 def _start(verdict: Verdict) -> str:
     if verdict.opening == "refuses":
         return "is refused"
+    if verdict.opening == "unknown":
+        return "also depends on its snapshots"
     return "succeeds" if verdict.opening == "opens" else f"succeeds and {verdict.opening}"

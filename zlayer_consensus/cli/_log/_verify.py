@@ -21,7 +21,7 @@ from ...storage import (
 )
 from .._output import Output, amount
 from ._directory import DataDirectory
-from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict
+from ._verdict import Verdict, fit, judge, refusal, show_finding, show_verdict, without_snapshots
 
 
 def verify(directory: DataDirectory, out: Output) -> ExitCode:
@@ -71,15 +71,20 @@ class _Verification:
         if opening.exit_code is not ExitCode.OK:
             self._finding(opening)
         else:
-            self._good("opening", "wal", "the node would start")
+            self._good(
+                "opening", "wal", "the log would open" if self._directory.unseen_snapshots else "the node would start"
+            )
         intact = self._segments(self._parts(found))
         if found is not None and intact:
             with self._directory.purging(self._out.note):
                 self._configurations(found.index)
-        self._snapshots()
-        if found is not None and identity is not None and not self._broken_snapshots:
-            self._fit(identity)
-        verdict = self._worst or opening
+        if self._directory.unseen_snapshots:
+            verdict = without_snapshots(self._directory, self._worst or opening)
+        else:
+            self._snapshots()
+            if found is not None and identity is not None and not self._broken_snapshots:
+                self._fit(identity)
+            verdict = self._worst or opening
         show_verdict(self._out, verdict, findings=len(self._seen), checked=self._checked)
         return verdict.exit_code
 
@@ -177,7 +182,7 @@ class _Verification:
 
     def _snapshots(self) -> None:
         """Verify all snapshots."""
-        snapshots, _ = list_snapshots(self._directory.files, self._directory.path)
+        snapshots, _ = list_snapshots(self._directory.files, self._directory.snapshots)
         for at, each in enumerate(snapshots):
             is_newest = at == len(snapshots) - 1
             damage = each.damage or self._read_parts(each)

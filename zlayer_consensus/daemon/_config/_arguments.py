@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import attrs
 from msgspec import UNSET
@@ -16,6 +16,11 @@ from ..._util.addresses import address_rule
 from ...node import InitialMember
 from ._model import NodeConfig
 from ._parser import parse_config
+
+_NO_PORT_0: Final = (
+    "needs a fixed port, because the cluster records it. In a test, use zlayer_consensus.testing.Cluster, which needs "
+    "no ports, or bind a socket to port 0, close it, and pass its port"
+)
 
 
 def config_from_arguments(
@@ -45,6 +50,9 @@ def config_from_arguments(
     for at, member in enumerate(members, 1):
         if not isinstance(member, InitialMember):
             raise ConfigFileError(source, f"members[{at}]", member, "must be a zlayer_consensus.InitialMember")
+        for name, address in _addresses(member).items():
+            if address.endswith(":0"):
+                raise ConfigFileError(source, f"{name}_address of member {member.node_id}", address, _NO_PORT_0)
     ids = [member.node_id for member in members]
     if node_id not in ids:
         raise ConfigFileError(source, "members", ids, f"lacks this node itself (id {node_id})")

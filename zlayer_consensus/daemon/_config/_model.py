@@ -26,7 +26,7 @@ class NodeConfig:
     :param name: this node's name, or empty if the file has none.
     :param data_dir: absolute path of the data directory.
     :param application: ``kv`` or ``package.module:attribute``.
-    :param transport: how this node calls its peers; one of ``TRANSPORTS``.
+    :param transport: how this node calls its peers; one of ``TRANSPORTS``, or ``package.module:attribute``.
     :param peer_endpoint, client_endpoint: Twisted endpoint descriptions to listen on.
     :param peer_address, client_address: ``host:port`` at which others reach this node. The endpoint and the address
         for clients are empty if an embedded node has no listener for them.
@@ -78,6 +78,12 @@ class NodeConfig:
         """The TLS of each listener that uses it, by ``peer`` and ``client``."""
         found = {"peer": self.peer_tls, "client": self.client_tls}
         return {name: tls for name, tls in found.items() if tls is not None}
+
+    @property
+    def own_stores(self) -> dict[str, str]:
+        """The factories that the file names, by ``log`` and ``snapshot``."""
+        names = {"log": self.storage.log_store, "snapshot": self.storage.snapshot_store}
+        return {kind: name for kind, name in names.items() if name}
 
     @property
     def may_start_empty(self) -> bool:

@@ -22,6 +22,7 @@ from ..._config.credentials import client_tls_of, clients_of, peer_tls_of
 from ..._config.file import ConfigFileError, Sources, read_document, tables_of
 from ..._config.tables import (
     NOT_IN_RAFT,
+    TRANSPORTS,
     AdvertiseTable,
     ConfigFile,
     ConfiguredMember,
@@ -194,8 +195,10 @@ def _check_quic(endpoint: str, has_tls: bool, runs_node: bool) -> None:
 
 def _peer_tls(file: ConfigFile, sources: Sources, with_key: bool) -> PeerTls | None:
     """Return the members' TLS. Without it, the listener must not be reachable from other machines by accident."""
-    table = file.tls.peer
+    table, is_own = file.tls.peer, file.node.transport not in TRANSPORTS
     if table != PeerTlsTable(insecure=table.insecure):
+        if is_own:
+            raise InvalidValue("tls.peer", UNSET, "certificates would have no effect on a transport of your own")
         if table.insecure:
             raise InvalidValue("tls.peer.insecure", True, "contradicts the other keys of this table; remove it or them")
         return peer_tls_of(table, sources, with_key)
@@ -204,6 +207,11 @@ def _peer_tls(file: ConfigFile, sources: Sources, with_key: bool) -> PeerTls | N
             "would let everybody who reaches it control the cluster: name certificates in [tls.peer], which "
             "zconsensus certs makes, or say insecure = true there if only members can reach it"
         )
+        if is_own:
+            rule = (
+                f"other machines can reach it, and the node cannot tell whether {file.node.transport} authenticates "
+                "them: if it does, say insecure = true in [tls.peer]"
+            )
         raise InvalidValue("listen.peer", file.listen.peer, rule)
     return None
 

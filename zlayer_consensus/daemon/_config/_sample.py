@@ -31,6 +31,7 @@ data_dir = "data"
 # release_label = ""
 # How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
 # "quic" is for links that lose packets. It needs [tls.peer], the extra quic, and the peer port open for UDP too.
+# Or "package.module:attribute" for a transport of your own, like log_store and snapshot_store in [storage].
 # transport = "stream"
 
 [listen]

@@ -105,20 +105,21 @@ class DirectoryBackup:
 
     That is the newest intact snapshot, and the entries that continue it, up to the first damage that loses one of them.
 
+    :param snapshots: the directory of the snapshot store, if that is another one.
     :raises NoLog: if the directory has neither a log nor a snapshot, or its node has never had an entry.
     :raises StorageCorrupt: if neither a snapshot nor the start of the log is intact.
     :raises WrongIdentity: if the directory has a later format, or its snapshot belongs to another node.
     :raises StorageFailed: if a file cannot be read.
     """
 
-    def __init__(self, files: IFileSystem, directory: str) -> None:
+    def __init__(self, files: IFileSystem, directory: str, snapshots: str | None = None) -> None:
         self._files = files
         self._directory = directory
         self._damage: list[StorageCorrupt | WrongIdentity] = []
         self._segments = list_segments(files, directory)
         self.identity = self._read_identity()
         """The identity of the directory's node."""
-        self._snapshot, newest_index = self._find_snapshot()
+        self._snapshot, newest_index = self._find_snapshot(snapshots or directory)
         self._manifest = None if self._snapshot is None else self._snapshot.manifest
         check_owner(self.identity, self._manifest)
         self._first = NO_LOG if self._manifest is None else self._manifest.point.last
@@ -144,9 +145,9 @@ class DirectoryBackup:
                 return Identity(segment.header.node_id, segment.header.incarnation, segment.header.cluster_id)
         return Identity(0, bytes(16))
 
-    def _find_snapshot(self) -> tuple[SnapshotFile | None, int]:
+    def _find_snapshot(self, directory: str) -> tuple[SnapshotFile | None, int]:
         """Return the newest intact snapshot, and the highest index of any snapshot."""
-        snapshots, _ = list_snapshots(self._files, self._directory)
+        snapshots, _ = list_snapshots(self._files, directory)
         newest_index = max((each.position.index for each in snapshots if each.position), default=0)
         self._damage += [each.damage for each in snapshots if each.damage]
         for each in reversed(snapshots):
