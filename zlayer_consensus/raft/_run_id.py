@@ -27,7 +27,10 @@ class RunId(NamedTuple):
     ids: Annotated[bytes, _WHOLE_NONCES]
 
     def next(self, nonce: bytes, skipped: int = 0) -> RunId:
-        """Return the id of the next run, after ``skipped`` unknown runs."""
+        """Return the id of the next run, after ``skipped`` unknown runs.
+
+        :param nonce: 8 random bytes.
+        """
         ids = nonce + bytes(NONCE_BYTES * skipped) + self.ids
         return RunId(self.count + skipped + 1, ids[: NONCE_BYTES * MAX_NONCES])
 

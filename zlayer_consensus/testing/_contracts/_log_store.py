@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import functools
+import os
+import threading
 from collections.abc import Callable, Coroutine, Iterable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.trial.unittest import SkipTest, TestCase
 from zope.interface.verify import verifyObject
 
-from ...errors import LogCompacted
+from ...errors import LogCompacted, StorageLocked
 from ...raft import NO_LOG, Entry, EntryKind, HardState, LogId, LogWrite, Member, Membership, RecoveredState, RunId
 from ...storage import ILogStore
 
@@ -89,6 +91,10 @@ class LogStoreContract(Base):
                 return MyLogStore(store.path, node_id=self.node_id)
 
     With ``SynchronousTestCase`` the store must complete every call at once.
+
+    **Passing does not show that a store syncs.** Only a power failure reveals that, so its test is skipped unless you
+    define :meth:`crash`. Killing a process shows nothing either, because the operating system keeps what it has
+    written. A skipped test says what was not tested; pytest shows that with ``-rs``.
     """
 
     durable = True
@@ -101,7 +107,7 @@ class LogStoreContract(Base):
         raise NotImplementedError
 
     def reopen(self, store: ILogStore) -> ILogStore:
-        """Return a store, not open, with the content of ``store``, which was closed."""
+        """Return a store, not open, with the content of ``store``. That one may be closed, or still be open."""
         raise NotImplementedError
 
     def crash(self, store: ILogStore) -> ILogStore:
@@ -109,7 +115,11 @@ class LogStoreContract(Base):
 
         By default, the tests that need it are skipped, since not every backend can simulate a power failure.
         """
-        raise SkipTest("this backend cannot simulate a crash")
+        raise SkipTest("NOT TESTED: whether the store syncs, so that it survives a power failure; define crash()")
+
+    def failing_write(self, store: ILogStore) -> Deferred[None]:
+        """Start a write that fails, to an open and empty store. By default its entry has no bytes to store."""
+        return maybeDeferred(store.write, LogWrite(entries=(Entry(1, 1, EntryKind.COMMAND, cast(bytes, None)),)))
 
     # Helpers
 
@@ -131,13 +141,16 @@ class LogStoreContract(Base):
 
     async def reopened(self, store: ILogStore) -> tuple[ILogStore, RecoveredState]:
         """Close a store and open it again; return it with its recovered state. Skips if the backend is not durable."""
-        if not self.durable:
-            raise SkipTest("this backend does not outlive its process")
+        self._require_durable()
         await store.close()
         again = self.reopen(store)
         start = await again.open()
         self.addCleanup(again.close)
         return again, start
+
+    def _require_durable(self) -> None:
+        if not self.durable:
+            raise SkipTest("this backend does not outlive its process")
 
     async def assert_log(self, store: ILogStore, expected: Iterable[Entry]) -> None:
         """Check that these entries, and no others, can be read, at once and one by one."""
@@ -207,6 +220,45 @@ class LogStoreContract(Base):
         await store.save_run_ids({b"a" * 16: RunId(4, b"4" * 8)})
         again, _ = await self.reopened(store)
         self.assertEqual({b"a" * 16: RunId(4, b"4" * 8)}, dict(again.known_run_ids))
+
+    @contract_test
+    async def test_store_opens_nothing_before_open(self) -> None:
+        """Creating a store starts no thread, and opens no file or connection, because twistd forks afterwards."""
+        self._require_durable()
+        store = await self.opened()
+        await store.close()
+        threads, descriptors = set(threading.enumerate()), len(os.listdir("/dev/fd"))
+        again = self.reopen(store)
+        self.assertEqual(set(threading.enumerate()) - threads, set())
+        self.assertLessEqual(len(os.listdir("/dev/fd")), descriptors, "it has opened a file or a connection")
+        await again.close()
+
+    @contract_test
+    async def test_open_store_cannot_be_opened_again(self) -> None:
+        """A second store on the same data is refused, and does no harm. Two nodes with one log could vote twice."""
+        self._require_durable()
+        store = await self.store_with(entries(1, 1))
+        second = self.reopen(store)
+        self.addCleanup(second.close)
+        await refused(self, StorageLocked, second.open())
+        await second.close()
+        await store.write(LogWrite(entries=entries(2, 1)))
+        _, start = await self.reopened(store)
+        self.assertEqual(start.last, LogId(1, 2))
+
+    # Errors
+
+    @contract_test
+    async def test_store_accepts_nothing_after_a_failed_write(self) -> None:
+        """After a write has failed, later calls fail, too. A later entry must not be durable without an earlier one."""
+        store = await self.opened()
+        try:
+            await self.failing_write(store)
+        except Exception:
+            await refused(self, Exception, maybeDeferred(store.write, LogWrite(hard_state=HardState(1, 2, 0))))
+            await refused(self, Exception, maybeDeferred(store.write, LogWrite(entries=entries(1, 1))))
+        else:
+            raise SkipTest("NOT TESTED: whether the store stops after an error; define failing_write()")
 
     # Reading and appending
 
