@@ -58,6 +58,11 @@ class ClientNetwork:
         self._find = find
         self._sites: dict[ConsensusNode, tuple[LimitedSite, Medium]] = {}
 
+    def agent(self) -> Agent:
+        """Return an agent that connects through this network."""
+        agent: Agent = Agent.usingEndpointFactory(self.clock, self)
+        return agent
+
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
         """See ``IAgentEndpointFactory``."""
         return Endpoint(lambda factory: self._connect(uri.netloc.decode(), factory))
@@ -125,7 +130,7 @@ class _Driver:
         self._network = network
         self._blocks = blocks
         clock = network.clock
-        self._twisted = TreqDriver(clock, clock, None, Agent.usingEndpointFactory(clock, network))
+        self._twisted = TreqDriver(clock, clock, None, network.agent())
 
     def seconds(self) -> float:
         return self._network.clock.seconds()
