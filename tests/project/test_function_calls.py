@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -26,14 +26,17 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.iweb import IAgent
 
 import zlayer_consensus
+from tests.kits.applications import settings
 from tests.kits.applications.payments import InDatabase, InFields
-from zlayer_consensus import Replicated, command, kv, query
+from zlayer_consensus import Application, Replicated, command, kv, query
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.testing import Cluster
 
 PYTHON = 3, 11
 BUDGETS = {
     # The kind of call, and how many are made at once: the function calls for each.
+    ("typed command", 1): 1196,
+    ("typed command", 256): 327,
     ("put", 1): 1546,
     ("put", 256): 438,
     ("get", 1): 869,
@@ -77,8 +80,11 @@ def agent_for(cluster: Cluster[Any, Any, Any]) -> IAgent:
 
 @contextmanager
 def caller(kind: str) -> Iterator[tuple[Cluster[Any, Any, Any], Callable[[], Deferred[Any]]]]:
-    """Yield a cluster, and a function that makes one call at its leader: through a client, except for the counter."""
-    if kind in ("command", "query"):
+    """Yield a cluster, and a function that makes one call at its leader: through a client, or at the node itself."""
+    if kind == "typed command":
+        with Cluster(Application(settings.make_machine, types=settings.TYPES)) as machines:
+            yield machines, partial(machines.node().propose, settings.SET)
+    elif kind in ("command", "query"):
         with Cluster(Counter) as counters:
             node = counters.node()
             yield counters, lambda: node.propose(Counter.add(1)) if kind == "command" else node.query(Counter.read())

@@ -33,6 +33,7 @@ from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, TARGET_ROLES, cases, measure_requests
 from ._sizes import measure_keys, measure_nodes
 from ._sqlite import measure_sqlite
+from ._toolkit import measure_toolkit
 from ._types import measure_types
 from ._wan import measure_wan, missing_wan
 
@@ -87,6 +88,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     """Measure one part, at full size or quickly."""
     quick, seconds = options.quick, options.seconds
     match part:
+        case "toolkit":
+            yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds)
         case "payments":
             accounts, duration = (1000, seconds / 5) if quick else (100_000, seconds)
             yield from measure_payments(home, accounts, options.rounds, duration, options.against)

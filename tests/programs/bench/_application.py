@@ -14,11 +14,12 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 import zlayer_consensus as zc
+from tests.kits.applications import settings
 from tests.kits.applications.configured import Total
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["Bucket", "Run", "Verdict", "application", "limiter", "raw"]
+__all__ = ["Bucket", "Run", "Verdict", "application", "limiter", "raw", "typed"]
 
 _RETRY_SECONDS = 0.5
 
@@ -112,3 +113,5 @@ application = zc.Application(Counter, resource=partial(Run, lambda: Counter.add(
 limiter = zc.Application(Limiter, resource=partial(Run, lambda: Limiter.hit("user", 2)))
 raw = zc.Application(Total, types=zc.declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
 """A state machine whose commands are bytes, and need no conversion."""
+typed = zc.Application(settings.make_machine, types=settings.TYPES, resource=partial(Run, lambda: settings.SET))
+"""A state machine whose commands and results are dataclasses."""

@@ -33,10 +33,12 @@ class Embedded(ZLayer):
         module: str = "_application",
         application: str = "application",
         nodes: int = 3,
+        transport: str = "",
     ) -> None:
         # The nodes import the application from their own checkout. Until 0.4.0, it was in another place.
         package = "tests.bench" if source and os.path.isfile(f"{source}/tests/bench/{module}.py") else __package__
-        super().__init__(directory, nodes, source=source, application=f"{package}.{module}:{application}")
+        name = f"{package}.{module}:{application}"
+        super().__init__(directory, nodes, source=source, application=name, transport=transport)
 
     def fill(self, objects: int) -> None:
         """Put so many objects into the state of the application ``limiter``, in commands that are quick to apply."""

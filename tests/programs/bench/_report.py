@@ -59,6 +59,7 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "toolkit": (Column("callers", "callers"), Column("commands, transport", "cluster"), *_LATENCIES),
     "payments": (
         Column("call", "call"),
         _CLUSTER,

@@ -76,7 +76,7 @@ class Applier(Part):
         self._visible: Iterable[Outcome] | None = None
         """What that has fired with, until all of its entries count as applied."""
         self._fetched: Sequence[Entry] = ()
-        """The entries that were last read from the log store. Slices apply them until none is left."""
+        """The entries that were last taken from the core or the log store. Slices apply them until none is left."""
         self._later = Timer(node.clock, self.pump)
         self._waiters: list[tuple[int, int, Deferred[int]]] = []
         self._numbers = count()
@@ -155,6 +155,8 @@ class Applier(Part):
                 self._fetch()
                 break
             in_time = self._apply_some(entries, end)
+        if self._state.index >= self._may_apply:
+            self._fetched = ()  # an idle node keeps no large entry
         self._progress()
         if (not in_time and self._state.index < self._may_apply) or clock.seconds() > started + _MOMENT_SECONDS:
             self.pump_later()
@@ -243,13 +245,13 @@ class Applier(Part):
         for callback in self._subscribers:
             callback()
 
-    def _next_entries(self) -> Sequence[Entry] | None:
+    def _next_entries(self) -> Sequence[Entry]:
         """Return the entries to be applied next, as far as they are in memory."""
         wanted = self._state.index + 1
         if self._fetched and self._fetched[0].index <= wanted <= self._fetched[-1].index:
             return self._fetched[wanted - self._fetched[0].index :]
-        self._fetched = ()
-        return self._core.entries(wanted, self._may_apply, self._chunk_sizes.apply_bytes)
+        self._fetched = self._core.entries(wanted, self._may_apply, self._chunk_sizes.apply_bytes) or ()
+        return self._fetched
 
     def _fetch(self) -> None:
         """Read entries that the core no longer has in memory."""
