@@ -34,6 +34,7 @@ from ._local_cluster import (
     last_log_line,
     leader_of,
     run_with_cluster,
+    stop_processes,
     wait_for,
 )
 
@@ -83,11 +84,15 @@ def _store(nodes: list[Node], files: list[Path]) -> None:
     print(f"  node {leader_of(nodes).id} leads, and node {killed.id} is back, with its old data")
 
 
-def _administer(node: Node, *arguments: str) -> None:
+def _run(*arguments: str) -> None:
     """Show a command of ``zconsensus``, and run it."""
     print("  $ zconsensus", *arguments, flush=True)
-    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments, "--endpoints", node.client_address]
+    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments]
     subprocess.run(command, env=child_environment(), check=True, timeout=TIMEOUT)
+
+
+def _administer(node: Node, *arguments: str) -> None:
+    _run(*arguments, "--endpoints", node.client_address)
 
 
 def _replace_follower(directory: str, nodes: list[Node]) -> None:
@@ -144,12 +149,17 @@ def _show_store(directory: str, nodes: list[Node]) -> None:
         _read_back(node, files)
     print("  every file is there, is what was stored, and was written once")
     _compare_digests(nodes)
-    print("Nothing was lost. Stopping the nodes.", flush=True)
+    print(f"Stopping the nodes, and inspecting the files of node {nodes[0].id}")
+    stop_processes([node.process for node in nodes])
+    _run("log", "dump", "--last", "2", str(nodes[0].data))
+    _run("log", "verify", str(nodes[0].data))
+    print("Nothing was lost.", flush=True)
 
 
 if __name__ == "__main__":
-    print("Part 1: a replicated class")
+    print("Each twistd runs a ConsensusNode, with stores in files, and Raft calls through treq and Klein.")
+    print("\nPart 1: a replicated class")
     if code := run_with_cluster(show_class, APPLICATION):
         sys.exit(code)
-    print("\nPart 2: the key-value store")
+    print("\nPart 2: a state machine, the key-value store")
     sys.exit(run_with_cluster(_show_store))

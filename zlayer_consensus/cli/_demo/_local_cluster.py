@@ -66,6 +66,9 @@ class Node:
         self._ports = {"peer": peer_port, "client": client_port}
         [self._folder] = CertificateAuthority(directory).issue({f"node-{node_id}": []})
         self.log = Path(self._folder, "log.txt")
+        self.data = Path(self._folder, "data")
+        self.arguments = ["-n", "--pidfile=", "zconsensus", "--config", f"{self._folder}/node.toml"]
+        """Those of ``twistd``."""
         self.application = "kv"
         """What the node runs from its next start on."""
 
@@ -80,7 +83,7 @@ class Node:
         """Start the process, with the data that the node has."""
         with self.log.open("ab") as output:
             self.process = subprocess.Popen(
-                [*TWISTD, "-n", "--pidfile=", "zconsensus", "--config", "node.toml"],
+                [*TWISTD, *self.arguments],
                 cwd=self._folder,
                 env={**child_environment(), "ZCONSENSUS_NODE__APPLICATION": self.application},
                 stdin=subprocess.DEVNULL,
@@ -151,7 +154,8 @@ def run_with_cluster(main: Callable[[str, list[Node]], None], application: str =
             node.application = application
             node.start()
             nodes.append(node)
-            print(f"  node {node.id}: clients at http://{node.client_address}, log in {node.log}")
+            print("  $ twistd", *node.arguments)
+            print(f"    node {node.id}: clients at http://{node.client_address}, log in {node.log}")
         print(f"  node {leader_of(nodes).id} leads")
         main(directory, nodes)
     except KeyboardInterrupt:
