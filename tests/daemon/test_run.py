@@ -30,7 +30,7 @@ TIMEOUT = 60.0
 
 
 class Program:
-    """The README's program, in its own directory and with free ports."""
+    """The example ``embedding.py``, in its own directory and with free ports."""
 
     def __init__(self, directory: str) -> None:
         text = (EXAMPLES / "embedded" / "embedding.py").read_text(encoding="utf-8")
@@ -97,11 +97,6 @@ class ReadmeExampleTests(SynchronousTestCase):
         program = Program(temporary.name)
         self.addCleanup(program.close)
         return program
-
-    def test_example_matches_the_readme(self) -> None:
-        for name in ("counter.py", "embedding.py"):
-            text = (EXAMPLES / "embedded" / name).read_text(encoding="utf-8")
-            self.assertIn(f"```python\n{text}```", (ROOT / "README.md").read_text(encoding="utf-8"))
 
     @pytest.mark.slow
     def test_counter_example_replicates_an_increment_reports_errors_and_stops_cleanly(self) -> None:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import importlib.util
+import shutil
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -20,7 +20,7 @@ from twisted.trial.unittest import SynchronousTestCase
 import zlayer_consensus as zc
 from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
-from tests.kits.system import child_environment, free_ports
+from tests.kits.system import child_environment
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
@@ -49,35 +49,30 @@ def cluster_of(test: SynchronousTestCase, kind: Any) -> NodeCluster:
     return cluster
 
 
-class FromPartsTests(SynchronousTestCase):
-    """``examples/lower_level/from_parts.py``, run as a process."""
+@pytest.mark.slow
+class ExampleTestTests(SynchronousTestCase):
+    """The tests among the examples of the toolkit, as a user runs them."""
 
-    def setUp(self) -> None:
-        directory = tempfile.TemporaryDirectory()
-        self.addCleanup(directory.cleanup)
-        self.directory = Path(directory.name)
-        text = (EXAMPLES / "lower_level" / "from_parts.py").read_text(encoding="utf-8")
-        self.text = text.replace("7000 + node_id", f"{free_ports(2)}[node_id - 1]")
-
-    def check_run(self, text: str, keys: int) -> None:
-        command = [sys.executable, "-c", text]
+    def check(self, expected: str, *arguments: str) -> None:
+        directory = self.enterContext(tempfile.TemporaryDirectory())
+        shutil.copytree(EXAMPLES / "toolkit", directory, dirs_exist_ok=True)
+        command, environment = [sys.executable, "-m", *arguments], child_environment()
         done = subprocess.run(
-            command, cwd=self.directory, env=child_environment(), capture_output=True, timeout=TIMEOUT, check=False
+            command, cwd=directory, env=environment, capture_output=True, text=True, timeout=TIMEOUT, check=False
         )
-        self.assertEqual((done.returncode, done.stderr.decode()), (0, ""))
-        expected = [f"keys: {keys}", "node 1 reads: hello", "voters: [1, 2]", "node 2 reads: hello"]
-        self.assertEqual(done.stdout.decode().splitlines(), expected)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+        self.assertRegex(done.stdout, expected)
 
-    @pytest.mark.slow
-    def test_program_with_stores_in_memory_writes_no_files(self) -> None:
-        self.check_run(self.text, 1)
-        self.assertEqual(list(self.directory.iterdir()), [])
+    def test_tests_pass_with_trial_which_says_what_was_not_tested(self) -> None:
+        self.check(
+            r"(?s)NOT TESTED: whether the store syncs.*\(skips=1, ", "twisted.trial", "test_stock", "test_sqlite_log"
+        )
 
-    @pytest.mark.slow
-    def test_program_with_file_stores_keeps_its_data_for_the_next_run(self) -> None:
-        text = self.text.replace("# log_store =", "log_store =").replace("# state_machine =", "state_machine =")
-        self.check_run(text, 1)
-        self.check_run(text.replace('Put("greeting", "hello")', 'Put("other", "key")'), 2)
+    def test_tests_pass_with_pytest(self) -> None:
+        self.check("passed, 1 skipped", "pytest", "-p", "no:twisted", "test_stock.py", "test_sqlite_log.py")
+
+    def test_test_of_the_service_passes_with_pytest_twisted(self) -> None:
+        self.check("1 passed", "pytest", "test_stock_service.py")
 
 
 class Container:

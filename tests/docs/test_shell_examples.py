@@ -6,6 +6,7 @@ In a page, a literal block (``::``) has commands, and a ``console`` block also h
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 import subprocess
@@ -21,7 +22,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS, ROOT
 from tests.kits.network.machines import INIT, MISSING, Machines
-from tests.kits.shell_blocks import PAGES, blocks, examples
+from tests.kits.shell_blocks import PAGES, examples
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 
@@ -279,25 +281,58 @@ class DocumentedCommandTests(SynchronousTestCase):
         """
         self.follow("application-clients", before=before)
 
-    def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
-        """A reader who saves the README's programs and pastes its commands needs no extra waits or retries."""
+    def paste(self, page: str, files: Mapping[str, str], meanwhile: Mapping[str, str], after: str = "") -> str:
+        """Save files, and run the commands of a page without any further wait or retry; return what they print.
+
+        :param after: commands that run at the end.
+        """
         machines = Machines()
         self.addCleanup(machines.close)
-        text = PAGES["README"].read_text(encoding="utf-8")
-        programs = re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text)
-        [excerpt] = re.findall(r"(?s)```python\n(@.*?)```", text)
-        example = (ROOT / "examples" / "classes" / "reminders.py").read_text(encoding="utf-8")
-        self.assertIn(" ".join(excerpt.split()), " ".join(example.split()))  # there, it is in a class
-        self.assertEqual(len(programs) + 1, text.count("```python"))
-        for name, code in programs:
+        for name, code in files.items():
             (machines.home / name).write_text(code, encoding="utf-8")
-        pasted = "".join(block for _, block in blocks("README") if not SKIPPED.search(block))
-        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{pasted}echo the end")
-        expected = ["^1$", "^2$", " 2 passed", "^1$", "^1$", "^1$", "^the end"]
-        self.assertRegex(printed, "(?ms)" + ".*".join(expected))
-        self.assertEqual((machines.home / "values.log").read_text(encoding="utf-8"), "0\n1\n2\n")
-        self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
+        typed = [each for each in examples(page) if not SKIPPED.search(each[0])]
+        steps = [f"trap '{STOP}' EXIT"]
+        for command, shown in typed:
+            steps += [event for start, event in meanwhile.items() if command.startswith(start)]
+            # A job on these machines only passes signals on to its program, which it cannot do with SIGKILL.
+            pasted = command.replace("kill -9 %1", "kill -9 $(cat cluster/node-1/data/LOCK)")
+            # Only a command whose output is shown may fail.
+            steps += ["set +e" if shown else "set -e", pasted, "printf '\\0'"]
+        printed = machines.type("\n".join([*steps, "set -e", after, "echo the end"]), timeout=300)
+        self.assertTrue("the end" in printed, printed)
+        for (command, shown), output in zip(typed, printed.split("\0")[:-1], strict=True):
+            expected = ".*".join(map(re.escape, normalize(shown).split("…")))
+            self.assertTrue(re.search(expected, normalize(output)), f"$ {command}{output}")
         self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
+        return printed
+
+    def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
+        text = PAGES["README"].read_text(encoding="utf-8")
+        files = dict(re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text))
+        [durable] = re.findall(r"(?s)```python\n(    .*?)```", text)
+        self.assertEqual(len(files) + 1, text.count("```python"))
+        files["durable.py"] = re.sub(r"    log_store = .*\n.*\n", durable, files["quickstart.py"])
+        in_the_text = """
+            python quickstart.py; python durable.py; python durable.py
+            unset ZCONSENSUS_CONFIG
+            zconsensus dev counter:Counter >dev.log &
+            zconsensus status --wait >/dev/null
+            zconsensus propose add '{"step": 5}'
+        """
+        printed = self.paste("README", files, {}, in_the_text).replace("\0", "")
+        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n3\n6$", "^5$"]
+        self.assertRegex(printed, "(?ms)" + ".*".join(expected))
+        self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
+
+    def test_toolkit_tutorial_works_when_it_is_followed_word_for_word(self) -> None:
+        text = PAGES["toolkit"].read_text(encoding="utf-8")
+        block = r"\n\n((?:   .*\n|\n)+)"
+        files = {name: dedent(code) for name, code in re.findall(rf"as\s``(\S+)``:\n\n.*python{block}", text)}
+        [diff] = re.findall(f"code-block:: diff{block}", text)
+        files["edited.py"] = edited(files["one_node.py"], dedent(diff).strip() + "\n")
+        printed = self.paste("toolkit", files, {"python one_node.py &&": "mv edited.py one_node.py"})
+        expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$", "^7$"]
+        self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 
     def test_every_page_with_commands_has_a_test(self) -> None:
         source = "".join(
@@ -312,6 +347,15 @@ class PageNameTests(SynchronousTestCase):
     def test_no_two_pages_have_the_same_name(self) -> None:
         """The tests find a page by its name alone, and would leave out the other one."""
         self.assertEqual(set(PAGES.values()), {ROOT / "README.md", *DOCS.rglob("*.rst")})
+
+
+class ReadmeTests(SynchronousTestCase):
+    def test_table_of_settings_has_the_defaults(self) -> None:
+        text = PAGES["README"].read_text(encoding="utf-8")
+        settings = re.findall(r'\| `(\w+)`[^|]* \| `?("\w+"|[0-9.]+)`? ', text)
+        self.assertEqual(len(settings), 8)
+        for name, default in settings:
+            self.assertEqual(getattr(ConsensusConfig(), name), json.loads(default), name)
 
 
 class MovedKeysTests(SynchronousTestCase):

@@ -22,7 +22,7 @@ def blocks(page: str) -> Iterator[tuple[str, str]]:
         side, label = part
         text = text.split(f".. _{label}:")[("before", "from").index(side)]
     if page == "README":
-        yield from (("sh", block) for block in re.findall(r"(?ms)^```sh\n(.*?)^```", text))
+        yield from re.findall(r"(?ms)^```(sh|console)\n(.*?)^```", text)
         return
     start = r"(?m)^( *)(?:\.\. code-block:: (console)|(?!\.\. )(?:.*[^:\n])?::)\n\n"
     for _, language, block in re.findall(start + r"((?:\1 +.*\n|\n)+)", text):

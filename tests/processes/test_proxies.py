@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from tests import DOCS
+from tests.kits.network.proxies import HAPROXY, NGINX, NGINX_MAIN
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import free_ports
 from zlayer_consensus.client import ApplicationClient
@@ -26,22 +26,6 @@ from zlayer_consensus.tls import ClientTls
 reactor: Any = _reactor
 
 TOKEN = "a-token-for-the-proxies"
-HAPROXY, NGINX = (shutil.which(name, path=f"{os.environ['PATH']}:/usr/sbin") for name in ("haproxy", "nginx"))
-NGINX_MAIN = """\
-daemon off;
-master_process off;
-pid nginx.pid;
-events {}
-http {
-    access_log off;
-    client_body_temp_path body;
-    proxy_temp_path proxy;
-    fastcgi_temp_path fastcgi;
-    uwsgi_temp_path uwsgi;
-    scgi_temp_path scgi;
-    include nginx.conf;
-}
-"""
 
 
 @dataclass

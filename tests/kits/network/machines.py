@@ -262,7 +262,9 @@ def _main(name: str, argv: list[str]) -> int:
     sys.argv = argv
     if name == "python":
         sys.argv = argv[1:]
-        if argv[1] == "-m":
+        if argv[1] == "-c":
+            exec(argv[2], {"__name__": "__main__"})
+        elif argv[1] == "-m":
             sys.argv = argv[2:]
             sys.path.insert(0, os.getcwd())
             runpy.run_module(argv[2], run_name="__main__", alter_sys=True)

@@ -1,0 +1,23 @@
+"""The stock of a shop: a typed command, and the function with which every member applies it."""
+
+from dataclasses import dataclass
+
+import zlayer_consensus as zc
+
+
+@dataclass(frozen=True)
+class Add:
+    item: str
+    count: int
+
+
+def apply(stock, command):
+    total = stock.get(command.item, 0) + command.count
+    if total < 0:
+        raise zc.DomainError("sold_out", f"there is not enough of {command.item}")
+    stock[command.item] = total
+    return total
+
+
+TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add)
+application = zc.Application(lambda: zc.FunctionStateMachine({}, apply), name="stock", types=TYPES)

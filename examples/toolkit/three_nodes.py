@@ -1,0 +1,42 @@
+"""Three nodes in one process, which call each other over HTTP."""
+
+from stock import TYPES, Add, apply
+from twisted.internet.task import react
+from twisted.web.resource import Resource
+from twisted.web.server import Site
+
+import zlayer_consensus as zc
+
+
+async def start_node(reactor, n):
+    node = zc.ConsensusNode(
+        node_id=n,
+        peer_address=f"127.0.0.1:{7000 + n}",
+        types=TYPES,
+        log_store=zc.FileLogStore(f"data{n}", n, reactor=reactor),
+        state_machine=zc.FileStateMachine(f"data{n}", {}, apply, reactor=reactor),
+        network=zc.HttpNetwork(reactor, token_file="peers.token"),
+        clock=reactor,
+    )
+    root = Resource()
+    root.putChild(b"raft", zc.raft_service_resource(node, token_file="peers.token"))
+    reactor.listenTCP(7000 + n, Site(root), interface="127.0.0.1")
+    await node.start()
+    return node
+
+
+async def main(reactor):
+    first, second, third = [await start_node(reactor, n) for n in (1, 2, 3)]
+    await first.bootstrap()
+    await first.add_voter(2, second.peer_address)
+    await first.add_voter(3, third.peer_address)
+
+    await first.propose(Add("apple", 3))
+    await first.shutdown()
+    await second.propose(Add("apple", -1))
+    print(await third.read_state(lambda stock: stock["apple"]), "apples")
+    await second.shutdown()
+    await third.shutdown()
+
+
+react(main)

@@ -1,0 +1,145 @@
+"""Members that serve each other in sites of their own, as ``examples/toolkit/mounted.tac`` does, in real processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+
+from tests import DOCS
+from tests.kits.examples import EXAMPLES
+from tests.kits.network import pki
+from tests.kits.network.proxies import NGINX, NGINX_MAIN
+from tests.kits.real_nodes.deployment import TIMEOUT, wait_for
+from tests.kits.system import TWISTD, child_environment, free_ports
+from zlayer_consensus.network import request_limits
+
+pytestmark = pytest.mark.slow
+
+TOKEN = "correct-horse-battery-staple"
+FOR_THE_TEST = """
+from twisted.web.server import NOT_DONE_YET
+
+class Inspection(Resource):
+    def render_GET(self, request):
+        status = consensus.node.metrics()
+        return f"{status.ready} {status.role} {status.term}".encode()
+
+    def render_POST(self, request):
+        adding = consensus.node.propose(stock.Add(request.content.read().decode(), 1))
+        adding.addBoth(lambda result: request.write(str(result).encode())).addBoth(lambda _: request.finish())
+        return NOT_DONE_YET
+
+root.putChild(b"test", Inspection())
+"""
+"""Shows the node's role, and adds an item whose name is too long for a URL."""
+
+
+class Sites:
+    """Three processes, and the ports at which members and clients reach them."""
+
+    def __init__(self, directory: Path, cleanup: ExitStack) -> None:
+        self.directory, self._cleanup = directory, cleanup
+        ports = free_ports(6)
+        self.ports, self.inner_ports = dict(enumerate(ports[:3], 1)), dict(enumerate(ports[3:], 1))
+        shutil.copytree(EXAMPLES / "toolkit", directory, dirs_exist_ok=True)
+        authority = pki.issue("ca", None)
+        pki.write(directory, [pki.issue("node-web", authority)], [authority])
+        (directory / "peers.token").touch(0o600)
+        (directory / "peers.token").write_text(TOKEN)
+        self._tls = ssl.create_default_context(cafile=directory / "authority.pem")
+        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the test's certificates lack optional extensions
+        self.program = (directory / "mounted.tac").read_text().replace("7000 + n", f"{ports[:3]}[n - 1]") + FOR_THE_TEST
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+
+    def run(self, log: str, *command: str, **variables: str) -> subprocess.Popen[bytes]:
+        environment = {**child_environment(), **variables}
+        environment["PYTHONPATH"] += os.pathsep + str(self.directory)
+        with open(self.directory / log, "ab") as output:
+            process = subprocess.Popen(command, cwd=self.directory, env=environment, stdout=output, stderr=output)
+        self._cleanup.enter_context(process)
+        self._cleanup.callback(process.kill)
+        return process
+
+    def start(self, *numbers: int) -> None:
+        (self.directory / "mounted.tac").write_text(self.program)
+        for n in numbers:
+            self.processes[n] = self.run(f"{n}.log", *TWISTD, "--pidfile=", "-ny", "mounted.tac", NODE=str(n))
+        wait_for(lambda: all(self.request(n, "GET", "/test")[1].startswith("True") for n in numbers))
+
+    def request(self, n: int, method: str, path: str, body: bytes = b"") -> tuple[int, str]:
+        with closing(HTTPSConnection("localhost", self.ports[n], timeout=TIMEOUT, context=self._tls)) as connection:
+            connection.request(method, path, body)
+            response = connection.getresponse()
+            return response.status, response.read().decode("latin-1")
+
+    def leader(self) -> int:
+        return next(n for n in self.processes if " leader " in self.request(n, "GET", "/test")[1])
+
+    def check_visitor_is_refused(self) -> None:
+        for n in self.processes:
+            for method, name in [("GET", "stream"), *(("POST", each) for each in request_limits())]:
+                assert self.request(n, method, f"/raft/{name}")[0] == 401
+
+    def check_loss_of_the_leader(self) -> None:
+        leader = self.leader()
+        follower = leader % 3 + 1
+        assert self.request(follower, "POST", "/stock/apple/3") == (200, "3")
+        self.processes[leader].kill()
+        self.processes[leader].wait()
+        assert self.request(follower, "POST", "/stock/apple/4") == (200, "7")
+        self.start(leader)
+        assert self.request(leader, "GET", "/stock/apple") == (200, "7")
+
+
+@pytest.fixture
+def sites(tmp_path: Path) -> Iterator[Sites]:
+    with ExitStack() as cleanup:
+        yield Sites(tmp_path, cleanup)
+
+
+def test_sites_with_their_own_tls_refuse_visitors_and_survive_the_loss_of_the_leader(sites: Sites) -> None:
+    sites.start(1, 2, 3)
+    sites.check_visitor_is_refused()
+    sites.check_loss_of_the_leader()
+    for process in sites.processes.values():
+        process.terminate()
+        process.wait(TIMEOUT)
+    logs = "".join(each.read_text() for each in sites.directory.glob("*.log"))
+    assert logs.count("lacks the members' token") == 3
+    assert TOKEN not in logs
+    assert "Traceback" not in logs
+
+
+@pytest.mark.skipif(not NGINX or sys.platform != "linux", reason="needs nginx")
+def test_members_behind_the_nginx_of_the_manual_take_large_writes_and_refuse_visitors(sites: Sites) -> None:
+    [location] = re.findall(r"(?s)location /raft/ \{.*?\}", (DOCS / "howto" / "security.rst").read_text("utf-8"))
+    servers = [
+        f"""server {{
+            listen 127.0.0.1:{port} ssl; ssl_certificate certificate.pem; ssl_certificate_key key.pem;
+            {location.replace("9001", str(sites.inner_ports[n]))}
+            location / {{ proxy_pass http://127.0.0.1:{sites.inner_ports[n]}; client_max_body_size 0; }}
+        }}"""
+        for n, port in sites.ports.items()
+    ]
+    (sites.directory / "nginx.conf").write_text("\n".join(servers))
+    (sites.directory / "main.conf").write_text(NGINX_MAIN)
+    sites.run("nginx.txt", str(NGINX), "-p", str(sites.directory), "-c", "main.conf", "-e", "stderr")
+    plain = f'endpoint = "tcp:%d:interface=127.0.0.1" % {sites.inner_ports}[n]'
+    sites.program = re.sub(r"(?m)^endpoint = .*", plain, sites.program)
+    sites.start(1, 2, 3)
+    sites.check_visitor_is_refused()
+    leader = sites.leader()
+    term = sites.request(leader, "GET", "/test")
+    assert sites.request(leader % 3 + 1, "POST", "/test", os.urandom(700_000).hex().encode()) == (200, "1")
+    assert sites.request(leader, "GET", "/test") == term
+    sites.check_loss_of_the_leader()
