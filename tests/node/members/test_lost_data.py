@@ -68,10 +68,10 @@ class RemovedMemberTests(LostDataTestCase):
         self.cluster.run(2.0)
         self.assertEqual([line for line in lines if line.startswith(("warn", "error"))], [])
 
-    def test_search_for_a_missing_member_does_not_ask_it_for_that_name(self) -> None:
+    def test_search_for_a_missing_member_does_not_ask_a_waiting_node_for_that_name(self) -> None:
         """With TLS, the handshake would fail, and it would log that its certificate is refused."""
-        one, other = (node.node_id for node in self.cluster.followers())
-        self.bootstrap(self.remove_and_restart_empty(one, one))
+        one, other = self.cluster.make(4).node_id, self.follower.node_id
+        self.cluster.result(self.leader.bootstrap([self.cluster.member(each) for each in (*self.ids, one)]))
         self.cluster.crash(other)
         network = self.cluster.network.endpoint(self.leader.peer_address)
         with mock.patch.object(network, "call", wraps=network.call) as call:

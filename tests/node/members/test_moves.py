@@ -15,6 +15,7 @@ from zlayer_consensus.errors import NotLeader
 from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
 from zlayer_consensus.raft import Member
+from zlayer_consensus.testing._contracts._network import RecordingService
 
 
 class MoveTestCase(SynchronousTestCase):
@@ -371,3 +372,17 @@ class ReplacedMemberTests(MoveTestCase):
         back = self.start(down, self.listed(leader.node_id, down, 4))
         self.cluster.until(lambda: back.voter_ids == {leader.node_id, 4, down})
         self.assertNotIn(gone, back.serving.membership.members)
+
+
+class RemovedMemberTests(MoveTestCase):
+    def test_silent_member_is_not_sought_at_the_address_of_a_removed_one(self) -> None:
+        """Whoever runs there would get the members' token."""
+        leader = self.cluster.leader()
+        removed, silent = (each.node_id for each in self.cluster.followers())
+        self.cluster.result(leader.remove_member(removed))
+        self.cluster.run(10)
+        listener = RecordingService()
+        self.cluster.network.attach(self.cluster.address(removed), listener)
+        self.stop(silent)
+        self.cluster.run(60, step=0.1)
+        self.assertEqual(listener.arrived, [])

@@ -323,7 +323,8 @@ def remove_command(
         out.note(
             "if the members use TLS, its certificate can still control the cluster. Next, run zconsensus certs "
             f"DIRECTORY --revoke {name}, and copy crl.pem to every node{successor}. If its files may be in the "
-            "wrong hands, replace the clients' tokens too: every node has them"
+            "wrong hands, replace the clients' tokens too: every node has them. If the members have a token, "
+            "take this one out of their lists of members, restart them, and then replace that token"
         )
 
 

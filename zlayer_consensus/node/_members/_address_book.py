@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -22,7 +22,7 @@ from ...errors import (
 from ...network import Envelope, IdentifyReply, IdentifyRequest, INetwork
 from ...raft import Member, Membership, RaftCore, Role
 from ...storage import ILogStore
-from .._application._initial_members import name_digest
+from .._application._initial_members import InitialMember, name_digest
 from .._base._context import NodeContext, Part
 
 _RETRY_FROM = 0.1
@@ -56,6 +56,7 @@ class AddressBook(Part):
         self._correct = correct
         self._members: dict[int, Member] = {}
         """All present and former members. A removed member must still be notified of its removal."""
+        self._listed_ids: dict[str, int] = {}
         self._named: dict[str, str] = {}
         """Hints: peer addresses by member name."""
         self._unnamed: tuple[str, ...] = ()
@@ -91,13 +92,14 @@ class AddressBook(Part):
 
     # Their addresses.
 
-    def take_hints(self, named: Mapping[str, str], unnamed: Iterable[str] = ()) -> None:
+    def take_hints(self, listed: Iterable[InitialMember], unnamed: Iterable[str] = ()) -> None:
         """Add addresses at which members may be found.
 
-        :param named: peer addresses by member name.
+        :param listed: members with their names and peer addresses.
         :param unnamed: peer addresses whose members are not known.
         """
-        self._named.update(named)
+        for member in listed:
+            self._named[member.name], self._listed_ids[member.name] = member.peer_address, member.node_id
         self._unnamed = tuple(dict.fromkeys([*unnamed, *self._unnamed]))
         self.search()
 
@@ -105,7 +107,13 @@ class AddressBook(Part):
         """Return the addresses at which a member may be found, the best first."""
         members = {member.name: member.peer_address for member in self._core.membership.members.values()}
         # A hint under a name that no member has may belong to any member: names in the log can be older.
-        non_members = [address for each, address in self._named.items() if each not in members]
+        # But a member that was removed must not be called, or it would learn each new token.
+        removed = self._core.membership.tombstones
+        non_members = [
+            address
+            for each, address in self._named.items()
+            if each not in members and self._listed_ids[each] not in removed
+        ]
         others = {address for each, address in members.items() if each != name}
         unnamed = [address for address in self._unnamed if address not in others]
         known = (logged, self._named.get(name, ""), *unnamed, *non_members, former)

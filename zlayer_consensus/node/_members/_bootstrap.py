@@ -123,7 +123,7 @@ class Bootstrap(Part):
     async def bootstrap(self, members: Sequence[InitialMember] | None, existing: bool) -> None:
         """See :meth:`ConsensusNode.bootstrap <zlayer_consensus.node.ConsensusNode.bootstrap>`."""
         self._lifecycle.check_running()
-        hints = {member.name: member.peer_address for member in members or ()}
+        hints = list(members or ())
         alone = InitialMember(self._me.node_id, self._me.address, self._me.client_address, self._me.name)
         chosen = [alone] if members is None else list(members)
         if existing:
@@ -142,7 +142,7 @@ class Bootstrap(Part):
                     await self._start_with(chosen, listed, name)
                 except _NeedsNewId as lost:
                     self._me.given_name = name
-                    await self._come_back(lost, hints.values())
+                    await self._come_back(lost, [each.peer_address for each in hints])
                 self._book.take_hints(hints)  # the cluster may be old, and its members may have moved
                 return
         self._book.take_hints(hints)
@@ -460,7 +460,7 @@ class Bootstrap(Part):
     async def join(self, addresses: Sequence[str]) -> None:
         """See :meth:`ConsensusNode.join <zlayer_consensus.node.ConsensusNode.join>`."""
         self._lifecycle.check_running()
-        self._book.take_hints({}, addresses)
+        self._book.take_hints([], addresses)
         if self._me.identity.cluster_id:
             await self._finish_interrupted()
         delays = backoff(_RETRY_FROM, _RETRY_TO)
