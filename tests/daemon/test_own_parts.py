@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.request import urlopen
@@ -131,14 +132,16 @@ def test_unusable_part_is_refused_by_its_name(tmp_path: Path, arguments: dict[st
 def test_client_token_is_refused_as_the_token_of_members_in_an_own_site(tmp_path: Path) -> None:
     (token := tmp_path / "token").touch(0o600)
     token.write_text("correct-horse-battery-staple")
-    with pytest.raises(zc.ConfigError, match=r"clients\.shop\.token: is also the members' token"):
+    (peers := tmp_path / "peers").touch(0o600)
+    peers.write_text("another-horse-battery-staple\ncorrect-horse-battery-staple")
+    with pytest.raises(zc.ConfigError, match="the token of shop is also in the members' file"):
         zc.node_service(
             1,
             members(1),
             tmp_path,
             reactor=reactor,
             clients={"shop": {"token": str(token)}},
-            transport=lambda reactor: zc.HttpNetwork(reactor, token_file=token),
+            transport=lambda reactor: zc.HttpNetwork(reactor, token_file=peers),
         )
 
 
@@ -191,7 +194,10 @@ def test_configuration_names_stores_and_transport(tmp_path: Path, settings: Call
         ({"STORAGE__LOG_STORE": "redis"}, 'log_store = "redis": must be "package.module:attribute"'),
         ({"STORAGE__LOG_STORE": "no_such_module:Store"}, "log_store = .*: no_such_module cannot be imported"),
         ({"STORAGE__LOG_STORE": "os:sep"}, "log_store = .*: must be a class, or a function"),
-        ({"STORAGE__LOG_STORE": "zlayer_consensus:MemLogStore"}, r"log_store = .*: cannot be used \(TypeError"),
+        (
+            {"STORAGE__LOG_STORE": "zlayer_consensus:MemLogStore"},
+            r"log_store = .*: cannot be used as factory\(directory",
+        ),
         ({"NODE__TRANSPORT": "tcp"}, "must be one of stream, http, quic, or"),
         ({"NODE__TRANSPORT": "zlayer_consensus:HttpNetwork"}, "transport = .* provides ITransport"),
         ({"NODE__TRANSPORT": "a:b", "TLS__PEER__CERTIFICATE": "c.pem"}, "no effect on a transport of your own"),
@@ -204,3 +210,33 @@ def test_unusable_name_in_the_configuration_is_refused_with_its_key(
     settings(**variables)
     with pytest.raises(zc.ConfigError, match=text):
         zc.NodeService.from_environment(NOTES, reactor=reactor)
+
+
+def renamed_log(directory: str, node_id: int, reactor: object) -> RewritingLogStore:
+    return own_log(directory, node_id, reactor)
+
+
+def other_log(directory: str, node_id: int, reactor: object) -> RewritingLogStore:
+    return own_log(f"{directory}/other", node_id, reactor)
+
+
+def test_own_log_store_may_be_renamed_but_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
+    start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=QUICK, state_machine=in_memory)
+    with start(log_store=own_log) as node:
+        node.propose("kept")
+    (tmp_path / "other").mkdir()
+    with pytest.raises(zc.ConsensusError, match=r"other_log, which is empty, found .*:own_log"):
+        start(log_store=other_log).start()
+    with start(log_store=renamed_log) as node:
+        assert node.read_state(list) == ["kept"]
+
+
+def test_own_snapshot_store_is_refused_for_a_directory_with_our_snapshots_which_still_works(tmp_path: Path) -> None:
+    start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=QUICK)
+    with start() as node:
+        node.propose("kept")
+    with pytest.raises(zc.ConsensusError, match="belongs to another snapshot store"):
+        start(state_machine=in_memory).start()
+    with start(state_machine=partial(zc.FileStateMachine, keep=3)) as node:
+        assert node.read_state(list) == ["kept"]
+    assert own_stores(str(tmp_path)) == {}

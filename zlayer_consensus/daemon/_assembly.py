@@ -17,7 +17,7 @@ from .._config.tables import TRANSPORTS
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ..network import HttpNetwork, INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
-from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore
+from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore, check_own_stores
 from ._api._host import Host, Listener, make_host
 from ._api._monitoring._components import Components
 from ._api._page import PageResource
@@ -55,18 +55,29 @@ class Replacements(NamedTuple):
         """
         transport = "" if config.transport in TRANSPORTS else config.transport
         return cls(
-            _named(config, "storage.log_store", config.storage.log_store, ILogStore),
-            _named(config, "storage.snapshot_store", config.storage.snapshot_store, IStateMachineStore),
-            _named(config, "node.transport", transport, ITransport),
+            _named(config, "storage.log_store", config.storage.log_store, ILogStore, "directory, node_id, reactor=..."),
+            _named(
+                config,
+                "storage.snapshot_store",
+                config.storage.snapshot_store,
+                IStateMachineStore,
+                "directory, machine, reactor=...",
+            ),
+            _named(config, "node.transport", transport, ITransport, "reactor"),
         )
 
-    def store_names(self) -> dict[str, str]:
-        """Return the names of the stores' factories, by ``log`` and ``snapshot``."""
-        factories = {"log": self.log_store, "snapshot": self.state_machine}
+    def store_names(self, snapshots: IStateMachineStore) -> dict[str, str]:
+        """Return the names of the stores' factories, by ``log`` and ``snapshot``.
+
+        :param snapshots: what the second one has returned. Our own class with other options does not count.
+        """
+        factories: dict[str, object] = {"log": self.log_store}
+        if not isinstance(snapshots, FileStateMachine):
+            factories["snapshot"] = self.state_machine
         return {kind: _name_of(each) for kind, each in factories.items() if each is not None}
 
 
-def _named(config: NodeConfig, key: str, name: str, contract: Any) -> Callable[..., Any] | None:
+def _named(config: NodeConfig, key: str, name: str, contract: Any, call: str) -> Callable[..., Any] | None:
     if not name:
         return None
     refuse = partial(config.sources.error, key, name)
@@ -77,7 +88,7 @@ def _named(config: NodeConfig, key: str, name: str, contract: Any) -> Callable[.
         try:
             check_part("it", contract, part := factory(*arguments, **keywords))
         except Exception as error:
-            raise refuse(f"cannot be used ({one_line(error)})") from error
+            raise refuse(f"cannot be used as factory({call}): {one_line(error)}") from error
         return part
 
     make.__module__, _, make.__qualname__ = name.partition(":")
@@ -111,6 +122,20 @@ def make_stores(
     if snapshots.machine is not machine:
         raise TypeError("state_machine must return a store for the machine that it is given")
     return log_store, snapshots
+
+
+def check_named_parts(config: NodeConfig, application: Application) -> None:
+    """Create the parts that a configuration names, which opens nothing, and see that they fit its data directory.
+
+    :raises ConfigFileError, WrongIdentity: if a start would fail.
+    """
+    from twisted.internet import reactor
+
+    named = Replacements.named_in(config)
+    if named.transport is not None:
+        named.transport(reactor)
+    _, snapshots = make_stores(config, application, reactor, named)
+    check_own_stores(config.data_dir, named.store_names(snapshots))
 
 
 def check_part(argument: str, contract: Any, part: object) -> None:

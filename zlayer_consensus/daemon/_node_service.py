@@ -38,6 +38,7 @@ from ..storage import (
     IStateMachineStore,
     RealFileSystem,
     ThreadExecutor,
+    check_own_stores,
     mark_own_stores,
     read_identity,
 )
@@ -69,7 +70,7 @@ from ._process._failure import exit_now
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
 from ._threads import in_thread
-from ._transport import PeerListener, TcpTransport, make_transport
+from ._transport import PeerListener, TcpTransport, make_transport, shared_token
 
 _REFRESH_SECONDS = 10.0
 """How often the files of certificates are checked for changes."""
@@ -239,11 +240,11 @@ class NodeService(Service, Generic[Request, Response, State]):
         limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
         budget = TimeBudget(reactor)
         transport = make_transport(config, reactor, limits.peers, replacements.transport, may_be_mounted=owned is None)
-        self.listens_for_peers = ITransport.providedBy(transport)
-        """:meta private:"""
+        self._network = None if ITransport.providedBy(transport) else transport
+        """The network, if the program serves the peers in its own site."""
         self._peer_listener = PeerListener(transport, config, reactor)
         log_store, snapshots = make_stores(config, application, reactor, replacements)
-        self._own_stores = replacements.store_names()
+        self._own_stores = replacements.store_names(snapshots)
         stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), transport, reactor, budget
@@ -251,7 +252,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         """The node. You can subscribe to it and wait for it before the start. The service starts and stops it."""
         self.error: BaseException | None = None
         """The error that stops the service, or None."""
-        self.dependents: MultiService = Dependents()
+        self.dependents: MultiService = Dependents(self._fail)
         """The parent for services that use the node; see :ref:`dependents`. They start when the node is ready, like the
         application's ``main``. The node begins to stop when they have stopped, or after five seconds."""
 
@@ -307,6 +308,14 @@ class NodeService(Service, Generic[Request, Response, State]):
         """
         configure = partial(config_from_environment, application, embedded=True)
         return _embedded(configure, application, reactor, exit_on_failure)
+
+    @property
+    def listens_for_peers(self) -> bool:
+        """Whether the service binds a port for peers.
+
+        :meta private:
+        """
+        return self._network is None
 
     def resource(self) -> IResource:
         """Return the node's HTTP interface as a resource, to mount at any path of your own site.
@@ -398,7 +407,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         await self._peer_listener.listening()
         self._log_settings()
         await in_thread(self._reactor, _make_directory, config.data_dir)
-        await in_thread(self._reactor, mark_own_stores, config.data_dir, self._own_stores)
+        await in_thread(self._reactor, check_own_stores, config.data_dir, self._own_stores)
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
@@ -408,6 +417,10 @@ class NodeService(Service, Generic[Request, Response, State]):
         pages = application_resource(self._application, node, config.sources.of("node.application"))
         root = client_resource(self._host, pages, record_history(node, self._reactor))
         await node.start()
+        if self._own_stores:
+            await in_thread(self._reactor, mark_own_stores, config.data_dir, self._own_stores, bool(node.cluster_id))
+        if self._network is not None and clients:
+            node.repeat("comparing tokens", partial(shared_token, self._network, clients), _TOKEN_SECONDS)
         if clients:
             clients.refresh()
             node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)

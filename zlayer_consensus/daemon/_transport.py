@@ -13,6 +13,7 @@ from twisted.internet.interfaces import IAddress
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from .._config.clients import Clients
 from ..errors import AddressInUse
 from ..network import (
     Envelope,
@@ -51,10 +52,17 @@ def make_transport(
     transport: ITransport | HttpNetwork = own(reactor)
     if not (may_be_mounted and isinstance(transport, HttpNetwork)):
         check_part("transport", ITransport, transport)
-    elif config.clients and (client := config.clients.identify(transport.authorization(), str)):
-        rule = "is also the members' token, so this client could act as a member; give it another one"
-        raise config.sources.error(f"clients.{client.name}.token", UNSET, rule)
+    elif config.clients and (problem := shared_token(transport, config.clients)):
+        raise config.sources.error("clients", UNSET, problem)
     return transport
+
+
+def shared_token(network: HttpNetwork, clients: Clients) -> str | None:
+    """Return the problem if one of the members' tokens is also that of a client."""
+    for each in network.authorizations():
+        if client := clients.identify(each, str):
+            return f"the token of {client.name} is also in the members' file, so that client can act as a member"
+    return None
 
 
 class PeerListener:

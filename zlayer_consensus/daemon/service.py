@@ -119,9 +119,8 @@ class Options(usage.Options):
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
-        from ..storage import check_own_stores
         from ._application import check_application, load_application
-        from ._assembly import Replacements
+        from ._assembly import check_named_parts
         from ._config._effective import effective_config
         from ._process._exit import exit_on_error
         from ._process._failure import print_error
@@ -129,8 +128,7 @@ class Options(usage.Options):
         application = load_application(self.settings)
         with exit_on_error():
             config, cluster_id, ignored = effective_config(self.settings)
-            Replacements.named_in(config)
-            check_own_stores(config.data_dir, config.own_stores)
+            check_named_parts(config, application)
             found = check_application(application, config, cluster_id)
         if found.error:
             print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")

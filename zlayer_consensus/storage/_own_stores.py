@@ -14,9 +14,12 @@ from .._util.text import safe_text
 from ..errors import StorageError, StorageFailed, WrongIdentity
 from ._files import RealFileSystem
 from ._log.identity import read_identity
+from ._offline.inspect_snapshots import list_snapshots
 
 _KINDS: Final = ("log", "snapshot")
 _MAX_NAME: Final = 200
+_UNNAMED: Final = "a store of your own"
+"""Version 0.5.0 left the mark empty, and so does an operator who creates it."""
 
 
 def own_stores(directory: str) -> dict[str, str]:
@@ -24,10 +27,9 @@ def own_stores(directory: str) -> dict[str, str]:
     names = {}
     for kind in _KINDS:
         with suppress(OSError), open(_mark(directory, kind), "rb") as file:
-            # Version 0.5.0 left the mark empty.
-            names[kind] = safe_text(file.read(_MAX_NAME).decode(errors="replace").strip()) or "a store of your own"
-    if "log" in names and _has_our_log(directory):  # that store is built on ours
-        del names["log"]
+            name = safe_text(file.read(_MAX_NAME).decode(errors="replace").strip())
+            if not _has_our_files(directory, kind):  # otherwise that store is built on ours
+                names[kind] = name or _UNNAMED
     return names
 
 
@@ -41,17 +43,26 @@ def check_own_stores(directory: str, names: dict[str, str]) -> None:
         if kind not in names:
             found = f"{name}; name that {kind} store again, or delete {_mark(directory, kind)} if it has no data"
             raise WrongIdentity(directory, f"{kind} store", "the one in files", found)
-    if "log" in names and _has_our_log(directory) and not os.path.exists(mark := _mark(directory, "log")):
-        found = f"a log in files; drop log_store, or create the empty file {mark} if that store uses these files"
-        raise WrongIdentity(directory, "log store", names["log"], found)
+    for kind, name in names.items():
+        if _has_our_files(directory, kind) and not os.path.exists(mark := _mark(directory, kind)):
+            found = (
+                f"the one in files. Drop that {kind} store; to change to it, replace the member with an empty one (see "
+                f'"Write a store" in the documentation). Only if it reads these files, create the empty file {mark}'
+            )
+            raise WrongIdentity(directory, f"{kind} store", name, found)
 
 
-def mark_own_stores(directory: str, names: dict[str, str]) -> None:
-    """Check a data directory as :func:`check_own_stores` does, and record the names in it. Blocks.
+def mark_own_stores(directory: str, names: dict[str, str], has_cluster: bool) -> None:
+    """Record the names of a node's own stores, once they have opened and fit together. Blocks.
 
+    :param has_cluster: whether the log store belongs to a cluster. Its factory may then just have been renamed.
+    :raises WrongIdentity: if an empty log store has taken the place of another one.
     :raises StorageFailed: if a mark cannot be written.
     """
-    check_own_stores(directory, names)
+    former = own_stores(directory).get("log", _UNNAMED)
+    if not has_cluster and former not in (_UNNAMED, names.get("log")):
+        found = f"{former}; name that log store again, or delete {_mark(directory, 'log')} if it has no data"
+        raise WrongIdentity(directory, "log store", f"{names.get('log')}, which is empty", found)
     for kind, name in names.items():
         mark = _mark(directory, kind)
         try:
@@ -65,9 +76,11 @@ def _mark(directory: str, kind: str) -> str:
     return os.path.join(directory, f"own-{kind}-store")
 
 
-def _has_our_log(directory: str) -> bool:
-    """Return whether the directory has the log of a cluster in our files, even a damaged one."""
+def _has_our_files(directory: str, kind: str) -> bool:
+    """Return whether our store of this kind has data in the directory, even damaged: a cluster's log, or snapshots."""
     try:
+        if kind == "snapshot":
+            return bool(list_snapshots(RealFileSystem(), directory)[0])
         identity = read_identity(RealFileSystem(), directory)
     except StorageError:
         return True

@@ -46,13 +46,13 @@ class SeparateDirectoriesTests(CliTestCase):
         self.assertRegex(saved, "(?s)whole.*as of entry 60.*a snapshot at entry 35")
 
     def test_own_snapshot_store_is_named(self) -> None:
-        mark_own_stores(str(self.data), {"snapshot": "cloud:Bucket"})
+        mark_own_stores(str(self.data), {"snapshot": "cloud:Bucket"}, True)
         self.assertIn("cloud:Bucket", self.verdict("verify", exit_code=1)["rule"])
         refusal = self.run_program("backup", "--directory", self.data, self.file, exit_code=4).output
         self.assertIn("cloud:Bucket", refusal)
 
     def test_own_log_store_is_named_and_its_snapshot_is_not_taken_for_a_backup(self) -> None:
-        mark_own_stores(str(self.snapshots), {"log": "cloud:Journal"})
+        mark_own_stores(str(self.snapshots), {"log": "cloud:Journal"}, True)
         refusal = self.run_program("backup", "--directory", self.snapshots, self.file, exit_code=4).output
         self.assertIn("cloud:Journal", refusal)
         self.assertIn("cloud:Journal", self.run_log("stat", self.snapshots, exit_code=4).output)

@@ -84,7 +84,7 @@ def _unchecked(config: NodeConfig, stores: dict[str, str]) -> Iterator[Finding]:
             f"The {kind} store {name}",
             NOT_CHECKED,
             f"Permissions, speed and free space were checked only for {config.data_dir}.",
-            "check its data with its own tools",
+            f"use its own tools; this checks its setting: twistd zconsensus --config {config.sources.path} --check",
         )
 
 

@@ -168,7 +168,10 @@ class DataDirectory:
         if not os.path.isdir(self.path):
             raise NoLog(f"{self.path} is not a directory")
         if name := self.own_stores.get("log"):
-            raise NoLog(f"{self.path} holds no log that this tool can read: the node keeps it in {name}")
+            raise NoLog(
+                f"{self.path} holds no log that this tool can read: the node keeps it in {name}. For a backup, start "
+                "the node, and use zconsensus backup, with --stale if there is no leader"
+            )
         if not self.has_log:
             if files.exists(f"{self.path}/snap"):
                 raise NoLog(f"{self.path} holds snapshots, but no log; {self.ask_for_log}")

@@ -164,19 +164,22 @@ class HttpNetwork:
         # Start the timeout first, because sending may fail immediately.
         call.start(self._clock, timeout, self._suspect)
         client = self._client(call.endpoint.lane, self._certified_as(peer, envelope))
-        call.send(client, peer.headers(envelope, self.authorization()), self._reactor)
+        call.send(client, peer.headers(envelope, self._authorization()), self._reactor)
         return call.result
 
     def transport(self, address: str) -> str:
         """Return ``http``."""
         return "http"
 
-    def authorization(self) -> bytes | None:
-        """Return the value of the header ``Authorization``, or None if there is no token.
+    def authorizations(self) -> list[bytes]:
+        """Return the value of the header ``Authorization`` for each of the members' tokens.
 
         :meta private:
         """
-        return None if self._token is None else self._token.authorization()
+        return [] if self._token is None else self._token.authorizations()
+
+    def _authorization(self) -> bytes | None:
+        return next(iter(self.authorizations()), None)
 
     def _certified_as(self, peer: _Peer, envelope: Envelope) -> str:
         """Return the member or the host that the peer's certificate has to name."""

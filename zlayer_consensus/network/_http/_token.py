@@ -42,10 +42,9 @@ class PeerToken:
         self._problem = ""
         self._tokens = self._read()
 
-    def authorization(self) -> bytes | None:
-        """Return the value of the header ``Authorization`` for a request to a peer; None if there is no token."""
-        tokens = self._current()
-        return b"Bearer " + tokens[0] if tokens else None
+    def authorizations(self) -> list[bytes]:
+        """Return the value of the header ``Authorization`` for each token. The first one is sent."""
+        return [b"Bearer " + each for each in self._current()]
 
     def accepts(self, authorization: bytes | None) -> bool:
         """Return whether the value of the header ``Authorization`` has one of the tokens."""

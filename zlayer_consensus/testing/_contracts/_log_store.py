@@ -92,9 +92,10 @@ class LogStoreContract(Base):
 
     With ``SynchronousTestCase`` the store must complete every call at once.
 
-    **Passing does not show that a store syncs.** Only a power failure reveals that, so its test is skipped unless you
-    define :meth:`crash`. Killing a process shows nothing either, because the operating system keeps what it has
-    written. A skipped test says what was not tested; pytest shows that with ``-rs``.
+    **Passing does not show that a write is durable when it completes**, because these tests close a store before they
+    reopen it. That test is skipped unless you define :meth:`crash`. Killing a real node shows that writes leave the
+    process, but only a power failure shows that they are synced. The lock is tested only within one process. A skipped
+    test says what was not tested; pytest shows that with ``-rs``.
     """
 
     durable = True
@@ -115,7 +116,7 @@ class LogStoreContract(Base):
 
         By default, the tests that need it are skipped, since not every backend can simulate a power failure.
         """
-        raise SkipTest("NOT TESTED: whether the store syncs, so that it survives a power failure; define crash()")
+        raise SkipTest("NOT TESTED: whether the store syncs each write, and survives a kill or a power failure")
 
     def failing_write(self, store: ILogStore) -> Deferred[None]:
         """Start a write that fails, to an open and empty store. By default its entry has no bytes to store."""
