@@ -61,10 +61,11 @@ class PrivateReactorCallTests(TestCase):
             with patch.object(reactor.waker, "wakeUp", wraps=reactor.waker.wakeUp) as wake_reactor:
                 calls = asyncio.gather(*(reactor.acall(partial(int, number)) for number in range(50)))
                 await asyncio.sleep(0)
+                wakeups = wake_reactor.call_count  # once the thread goes on, other work may wake it, too
                 resume.set()
                 self.assertEqual(await calls, list(range(50)))
                 await busy
-            self.assertEqual(wake_reactor.call_count, 1)
+            self.assertLessEqual(wakeups, 1)
 
         asyncio.run(main())
 
