@@ -143,7 +143,9 @@ class RestoreTests(FileTestCase):
     def test_check_option_finds_that_another_library_cannot_take_over_the_newest_snapshot(self) -> None:
         self.write(f"{SCHEMA} INSERT INTO users VALUES (1, 'ann'), (2, 'eve')")
         self.restore()
-        config: Any = SimpleNamespace(consensus=zc.ConsensusConfig(), data_dir=str(self.root / "new" / "node-1"))
+        config: Any = SimpleNamespace(
+            consensus=zc.ConsensusConfig(), own_stores={}, data_dir=str(self.root / "new" / "node-1")
+        )
         self.patch(_contents, "LIBRARY_ID", 7)
         check_application(application, config, b"")
         self.enterContext(mock.patch.object(apsw, "connection_hooks", [with_constant_lower]))

@@ -86,7 +86,8 @@ class AdminApi:
     """
 
     def __init__(self, node: ConsensusNode, components: Components, clients: Clients) -> None:
-        self._node = node.without_waiting()
+        self._node = node
+        self._without_waiting = node.without_waiting()
         self._components = components
         self._clients = clients
 
@@ -152,9 +153,9 @@ class AdminApi:
         if body.role == "voter":
             if body.auto_promote is not None:
                 raise invalid_field("auto_promote", "applies to learners only")
-            membership = await self._node.add_member(*member, wait=body.wait is not False, **keywords)
+            membership = await self._without_waiting.add_member(*member, wait=body.wait is not False, **keywords)
         else:
-            membership = await self._node.add_learner(
+            membership = await self._without_waiting.add_learner(
                 *member, blocking=bool(body.wait), auto_promote=bool(body.auto_promote), **keywords
             )
         return reply_json(request, to_builtins(membership))
@@ -164,7 +165,7 @@ class AdminApi:
         """Serve ``POST /v1/members/{id}/promote``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         read_json(request, _NoFields)
-        membership = await self._node.promote_member(_member_in(member), **keywords)
+        membership = await self._without_waiting.promote_member(_member_in(member), **keywords)
         return reply_json(request, to_builtins(membership))
 
     @route("POST", "/v1/members/<member>/replace", ADMINISTER)
@@ -172,7 +173,7 @@ class AdminApi:
         """Serve ``POST /v1/members/{id}/replace``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         address = read_json(request, _Replacement).peer_address
-        membership = await self._node.replace_member(_member_in(member), address, **keywords)
+        membership = await self._without_waiting.replace_member(_member_in(member), address, **keywords)
         return reply_json(request, to_builtins(membership))
 
     @route("DELETE", "/v1/members/<member>", evolve(ADMINISTER, body=0))
@@ -180,7 +181,7 @@ class AdminApi:
         """Serve ``DELETE /v1/members/{id}``."""
         options = Options(request.uri, (*_OPTIONS, "retain", "force"))
         flags = {name: options.choice(name, ("yes", "no")) == "yes" for name in ("retain", "force")}
-        membership = await self._node.remove_member(_member_in(member), **flags, **options.keywords)
+        membership = await self._without_waiting.remove_member(_member_in(member), **flags, **options.keywords)
         return reply_json(request, to_builtins(membership))
 
     @route("PUT", "/v1/members/<member>/address", ADMINISTER)
@@ -189,7 +190,7 @@ class AdminApi:
         options = Options(request.uri, (*_OPTIONS, "force"))
         force = options.choice("force", ("yes", "no")) == "yes"
         body = read_json(request, _NewAddresses)
-        membership = await self._node.move_member(
+        membership = await self._without_waiting.move_member(
             _member_in(member), body.peer_address, body.client_address, force=force, **options.keywords
         )
         return reply_json(request, to_builtins(membership))
@@ -201,7 +202,7 @@ class AdminApi:
         target = read_json(request, _Transfer).target
         if target is not None and not is_member(target):
             raise invalid_field("target", "must be a name, or an id from 1 to 2^63 - 1")
-        leader_id = await self._node.transfer_leadership(target, **keywords)
+        leader_id = await self._without_waiting.transfer_leadership(target, **keywords)
         return reply_json(request, {"leader_id": leader_id})
 
     @route("POST", "/v1/snapshot", ADMINISTER)
@@ -219,14 +220,14 @@ class AdminApi:
         """Serve ``POST /v1/check``: an entry that changes nothing goes through the log, and back to this node."""
         timeout = Options(request.uri, ("timeout",)).timeout
         read_json(request, _NoFields)
-        return reply_json(request, {"index": await self._node.check_writes(timeout=timeout)})
+        return reply_json(request, {"index": await self._without_waiting.check_writes(timeout=timeout)})
 
     @route("POST", "/v1/sessions", Policy(Right.WRITE, RequestKind.DATA, "session", MAX_JSON_BYTES, some_keys=True))
     async def open_session(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sessions``."""
         keywords = Options(request.uri, _OPTIONS).keywords
         read_json(request, _NoFields)
-        session = await self._node.register_session(owner=principal_of(request).name, **keywords)
+        session = await self._without_waiting.register_session(owner=principal_of(request).name, **keywords)
         return reply_json(request, {"session": session})
 
 
