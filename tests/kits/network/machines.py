@@ -18,6 +18,7 @@ import signal
 import socket
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import termios
 import traceback
@@ -52,6 +53,7 @@ They create the cluster, too, unless ``PAGE_BOOTSTRAPS`` is set.
 _CONTEXT = get_context("forkserver")
 _CONTEXT.set_forkserver_preload(["tests.kits.real_nodes.preloaded"])
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
+_SCRIPTS = sysconfig.get_path("scripts")
 
 _SETUP = """
 set -e
@@ -150,6 +152,8 @@ class Machines:
             (programs / name).chmod(0o755)
         for name in ("zconsensus", "twistd", "python"):
             (programs / name).symlink_to("run")
+        for name in ("pytest", "trial"):
+            (programs / name).symlink_to(Path(_SCRIPTS, name))
         for name in ("chgrp", "chown", "pip", "useradd"):
             (programs / name).symlink_to(shutil.which("true") or "")
         self._run = str(programs / "run")
@@ -204,7 +208,9 @@ def _serve(directory: str, ready: Any) -> None:
         return
     LIBC.prctl(_DIE_WITH_PARENT, signal.SIGKILL)
     subprocess.run(["bash", "-c", _SETUP, "", f"{directory}/bin"], check=True)
-    os.environ["PATH"] = f"/srv/zconsensus/bin:{os.environ['PATH']}"
+    # The scripts find the same programs whether or not the virtual environment is active.
+    outside = [each for each in os.get_exec_path() if each != _SCRIPTS or sys.prefix == sys.base_prefix]
+    os.environ["PATH"] = os.pathsep.join(["/srv/zconsensus/bin", *outside])
     sys.prefix = "/srv/zconsensus"
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
