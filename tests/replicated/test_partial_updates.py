@@ -15,10 +15,6 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import Follower
 from zlayer_consensus._encoding.method_calls import call_text, without_unset
 from zlayer_consensus._encoding.raft_types import EncodedCommand
-from zlayer_consensus._encoding.typed import TypedCodec
-from zlayer_consensus.daemon._api._clients import _calls
-from zlayer_consensus.node._application import _declaration
-from zlayer_consensus.raft import UNSET_FIELDS_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -97,20 +93,6 @@ def test_method_sees_the_fields_that_its_caller_has_set_on_every_route(kind: Any
         assert cluster.query(Users.preview(Patch(**GIVEN))) == GIVEN
         codec = zc.Application(kind).types.client_command_codec
         assert cluster.propose(codec.from_json({"update": {"patch": GIVEN}})) == GIVEN
-
-
-def test_members_of_the_former_version_get_only_calls_that_they_can_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    def decode_strictly(codec: Any, data: bytes) -> Any:
-        assert b"unset" not in data or b"end_task" in data  # the test cluster decodes that itself
-        return decode(codec, data)
-
-    decode = TypedCodec.decode
-    monkeypatch.setattr(TypedCodec, "decode", decode_strictly)
-    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", UNSET_FIELDS_LEVEL - 1)
-    monkeypatch.setattr(_calls, "UNSET_OPTION", "another")
-    with Cluster(Fields) as cluster:
-        patch = Patch(name="bert", admin=False)
-        assert results_on_every_route(cluster, patch) == [{"name": "bert", "key": patch.key}] * 11
 
 
 def test_set_fields_tell_live_queries_apart_but_not_timers() -> None:

@@ -21,7 +21,7 @@ WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 NODE_HEADER: Final = b"x-zlayer-node"
 """In a response that is not streamed: the id of the member. From it, a client learns that it is behind a balancer."""
 UNSET_OPTION: Final = "unset_fields"
-"""The option of a request whose calls name the unset fields of models. It makes a member of 0.4 refuse the request."""
+"""An option that clients of version 0.5 send with calls that name the unset fields of models. It has no effect."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 MAX_RESPONSE_BYTES: Final = 64 << 20

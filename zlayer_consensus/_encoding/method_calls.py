@@ -32,7 +32,7 @@ def without_types(data: bytes) -> Any:
 
 
 def without_unset(call: bytes, is_returned: bool = False) -> bytes:
-    """Return a call as version 0.4 encodes it. That refuses one with the key :data:`UNSET`.
+    """Return a call without the key :data:`UNSET`, as it was encoded below toolkit level 5.
 
     :param is_returned: whether a task has returned it, so that it is inside the command that ends the task.
     """

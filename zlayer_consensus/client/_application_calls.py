@@ -23,7 +23,7 @@ class ApplicationCalls:
     def __init__(self, cluster: ClusterCalls, application: Description) -> None:
         self._cluster = cluster
         self._types = application.types
-        self._calls = Calls(cluster.connection, application.name, is_class=self._types.is_class)
+        self._calls = Calls(cluster.connection, application.name)
         self._live = LiveQueries(cluster.connection, self._calls)
 
     async def propose(self, command: Any, timeout: float | None) -> Any:

@@ -159,7 +159,7 @@ class LiveQueries:
         finally:
             if results is None or results.member != member:
                 self._member = ""
-        # Version 0.4 does not send its id, and a proxy may remove it. Then a lost set is the only sign of a move.
+        # A proxy may remove the member's id. Then a lost set is the only sign of a move.
         is_lost = bool(changes.set_id) and not results.set_id and results.member == member
         if self._nodes.setdefault(results.member, results.node) != results.node or (is_lost and not results.node):
             self._nodes[results.member] = results.node

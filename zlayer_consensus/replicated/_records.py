@@ -45,7 +45,7 @@ FIELD: Final = b"D"
 written after :data:`LEADING`, and all others before it."""
 DROPPED: Final = FIELD + b"-"
 """Followed by the path of a stored attribute or member of an enum that a release has lacked. Value and order are as for
-:data:`FIELD`. To 0.4.0, it is a field without data, which has no effect."""
+:data:`FIELD`."""
 MIGRATIONS: Final = b"N"
 """The value has the names of the migrations of the release that leads, each with whether it is additive."""
 FORMER_CALLS: Final = b"B"
@@ -66,7 +66,7 @@ RecordChange: TypeAlias = tuple[bytes, bytes | None]
 HELD_MS: Final = NEVER_MS // 2
 """When a task is due that only an operator can run again. With ``NEVER_MS``, it would count as removed."""
 INVALID_RESULT, ATTEMPT_LOST, LEADER_CHANGED = "InvalidTaskResult", "AttemptLost", "LeaderChanged"
-"""The errors of a task that start with these names decide how it runs again. To 0.4.0, the last is like any other."""
+"""The errors of a task that start with these names decide how it runs again."""
 SUSPECTED: Final = f"{ATTEMPT_LOST}: once again,"
 """The start of the error of a task that has lost two or more attempts in a row."""
 

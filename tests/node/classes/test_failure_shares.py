@@ -63,10 +63,6 @@ def test_recorded_share_changes_only_with_enough_evidence(
     assert updated_shares({"m": Sample(*recorded)}, reports, is_complete)["m"].share == expected
 
 
-def test_share_is_taken_from_a_member_that_reports_no_number_of_calls() -> None:
-    assert updated_shares({}, [ReleaseStatus("a", failure_shares={"m": 0.2})], False)["m"].share == 0.2
-
-
 @pytest.mark.parametrize(("value", "expected"), [([b""] * 11, True), ([bytes(1 << 20)] * 9, True), ([1], False)])
 def test_value_is_too_large_by_its_items_or_bytes_but_not_by_its_type(value: Any, expected: bool) -> None:
     codec = TypedCodec(list[bytes], "result", max_items=10, max_depth=5, configure=None, max_bytes=100)

@@ -12,7 +12,7 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of, propose_all
 from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, TransferFailed
-from zlayer_consensus.node import ChunkSizes, Evaluated
+from zlayer_consensus.node import ChunkSizes
 from zlayer_consensus.node._classes import _takeover
 from zlayer_consensus.raft import EntryKind, NewEntry
 from zlayer_consensus.sqlite import ReplicatedDatabase
@@ -180,12 +180,6 @@ class DeployTests(ReleaseTestCase):
         drops_replies = parts(follower).proposals.submit(NewEntry(b"", EntryKind.SESSION, 1, 1), None)
         self.cluster.outcome(drops_replies)
         self.assertEqual((self.cluster.leader().node_id, follower.metrics().stopped), (self.one, False))
-
-    def test_takeover_never_has_an_empty_call_at_which_the_former_version_would_stop(self) -> None:
-        last = self.deploy(self.one, Second).metrics().last_applied
-        entries = self.cluster.result(self.cluster.logs[self.one].read(1, last, 1 << 20))
-        calls = [Evaluated.decode(each.payload).call for each in entries if each.kind == EntryKind.COMMAND]
-        self.assertEqual((calls.count(b""), calls.count(b"_zconsensus_takeover")), (0, 2))
 
     def test_argument_that_equals_the_old_default_keeps_its_value_and_an_omitted_one_gets_the_new_default(self) -> None:
         self.propose(First.hold("A2", expires=15))

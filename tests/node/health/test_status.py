@@ -4,23 +4,15 @@ from __future__ import annotations
 
 import zlib
 
-import attrs
 from twisted.logger import LogLevel
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, parts
 from zlayer_consensus.errors import InvalidMessage, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import MAX_STATUS_BYTES, StatusReply, StatusRequest
-from zlayer_consensus.node import BACKGROUND_FAILED, Found
 from zlayer_consensus.node._base._events import RecentEvents
 
 
 class StatusTests(NodeTestCase):
-    def test_background_failure_is_recognized_under_the_name_that_version_0_4_sends(self) -> None:
-        former = attrs.evolve(BACKGROUND_FAILED, name="task_failed")
-        self.leader.serving.add_check(lambda _status: [Found(former, "fails at work: secret", "work")])
-        status, _ = self.cluster.result(self.follower.serving.ask_status(self.leader.node_id))
-        self.assertIn("background_failed", [each.kind for each in status.problems])
-
     def test_ask_status_returns_status_of_each_member(self) -> None:
         cluster, leader = self.cluster, self.leader
         for number in range(3):

@@ -12,9 +12,7 @@ from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from tests.kits.storage.executor import HeldExecutor
-from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded
-from zlayer_consensus.node._reads import _forwarded_queries
-from zlayer_consensus.raft import TOOLKIT_LEVEL
+from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, Overloaded
 
 
 class OtherEcho:
@@ -115,13 +113,11 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.cluster.result(failed.wait_until(Account.balance())), 10)
         self.assertEqual(self.cluster.result(self.client_query(failed, {"balance": {}})), 10)
 
-    def test_clients_are_redirected_and_the_own_program_waits_below_the_toolkit_level(self) -> None:
-        self.patch(_forwarded_queries, "FORWARDED_QUERIES_LEVEL", TOOLKIT_LEVEL + 1)
+    def test_query_that_waits_for_the_leading_release_ends_with_its_node(self) -> None:
         old = self.migrate()
-        self.assertEqual(self.cluster.error(self.client_query(old, {"balance": {}}), NotLeader).leader_id, 2)
-        query, follower = old.query(Account.balance()), self.watch(old, Account.balance())
+        self.cluster.stop(2)
+        query = old.query(Account.balance())
         self.cluster.run(1)
-        self.assertEqual((follower.results, follower.error), ([], None))
         self.cluster.stop(3)
         self.failureResultOf(query, NodeStopped)
 

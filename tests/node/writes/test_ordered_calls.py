@@ -156,7 +156,7 @@ class OrderTests(OrderTestCase):
         self.assertEqual(self.cluster.result(first) + self.cluster.result(second), [1, 2])
         self.assert_notes([1, 2])
 
-    def test_call_that_is_too_early_is_refused_with_the_code_that_version_0_4_repeats(self) -> None:
+    def test_call_that_is_too_early_is_refused_with_the_code_that_its_sender_repeats(self) -> None:
         payload, session = self.leader._types.encode_request(Notes.note(1)), parts(self.follower).calls._session
         early = ForwardedProposal(payload, 1, session, 9, 1000, False, previous=8)
         request = ProposeRequest(self.leader.metrics().term, 99, 99, (early,))

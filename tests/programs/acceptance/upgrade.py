@@ -32,7 +32,7 @@ from ._monitor import Violation
 
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
-RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5}
+RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5, "probation": 2}
 # What the old members have in flight at a takeover is a matter of chance.
 TAKEOVERS = 5
 ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
@@ -49,8 +49,6 @@ class MixedCluster(LocalCluster):
     def choose(self, checkout: Path, hold: bool = False) -> dict[str, str]:
         """Set the code and ``hold_feature_levels`` of the members that start next, and return their environment."""
         settings = {"ZCONSENSUS_RAFT__HOLD_FEATURE_LEVELS": "true"} if hold else {}
-        if checkout != self.older:  # 0.3.0 does not know this setting
-            settings["ZCONSENSUS_RAFT__PROBATION"] = "2"
         self._environment = {**os.environ, **settings, "PYTHONPATH": f"{checkout}{os.pathsep}{self.directory}"}
         return dict(self._environment)
 
@@ -124,10 +122,7 @@ class Upgrade:
 
     @asynccontextmanager
     async def bursts(self, *nodes: int) -> AsyncIterator[None]:
-        """Let some nodes of a class make bursts of calls. Each has to complete some before and after.
-
-        No member of 0.4.0 may take over meanwhile, because that can stop the others of its version.
-        """
+        """Let some nodes of a class make bursts of calls. Each has to complete some before and after."""
         switch = self.module.with_name(_ledger.BURSTS)
         files = [switch.with_name(f"{switch.name}-{each}") for each in nodes if self.is_class]
 

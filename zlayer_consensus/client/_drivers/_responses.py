@@ -107,7 +107,7 @@ class CallResponse(Response):
 
     :param parts: the parts of a large result that came before ``body``.
     :param log_index: the index of a command's entry.
-    :param node: for a call for live queries, the id of the member that has sent it; empty from version 0.4.
+    :param node: for a call for live queries, the id of the member that has sent it. A proxy may remove it.
     """
 
     parts: Sequence[bytes] = ()

@@ -45,8 +45,7 @@ def updated_shares(
     """
     samples = defaultdict[str, list[Sample]](list)
     for each in reports:
-        for method in sorted(each.failure_shares.keys() | each.recent_calls.keys()):
-            calls = each.recent_calls.get(method, _ENOUGH_CALLS)  # version 0.4.0 reports only shares
+        for method, calls in sorted(each.recent_calls.items()):
             samples[method].append(Sample(each.failure_shares.get(method, 0.0), calls))
     found = dict(recorded)
     for method, of_members in samples.items():
