@@ -4,7 +4,7 @@ import dataclasses
 import re
 import struct
 import tracemalloc
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import cbor2
@@ -766,14 +766,14 @@ def wire_name(kind: type) -> str:
     return "_".join(re.findall("[A-Z][a-z]*", kind.__name__)).lower()
 
 
-def documented_fields(kind: type) -> str:
-    """Return the documentation of a message's fields, followed by that of the rows in its lists."""
-    hints = get_type_hints(kind, include_extras=True)
-    if not hints:
-        return ""
-    rows = "".join(f"   | ``{name}``: {form(hint)}\n" for name, hint in hints.items())
-    lists = [hint for hint in get_type_hints(kind).values() if get_origin(hint) is tuple and hint not in FORMS]
-    return f"``{wire_name(kind)}``\n{rows}\n" + "".join(documented_fields(get_args(each)[0]) for each in lists)
+def documented_fields(kind: type) -> Iterator[str]:
+    """Yield the documentation of a message's fields, and that of the rows in its lists."""
+    if hints := get_type_hints(kind, include_extras=True):
+        rows = "".join(f"   | ``{name}``: {form(hint)}\n" for name, hint in hints.items())
+        yield f"``{wire_name(kind)}``\n{rows}\n"
+    for hint in get_type_hints(kind).values():
+        if get_origin(hint) is tuple and hint not in FORMS:
+            yield from documented_fields(get_args(hint)[0])
 
 
 class DocumentationTests(SynchronousTestCase):
@@ -791,8 +791,8 @@ class DocumentationTests(SynchronousTestCase):
      - {endpoint.reply_limit:,} bytes
 """
             self.assertIn(row.replace(",", " "), self.page)
-            self.assertIn(documented_fields(endpoint.request), self.page)
-            self.assertIn(documented_fields(endpoint.reply), self.page)
+            for fields in (*documented_fields(endpoint.request), *documented_fields(endpoint.reply)):
+                self.assertIn(fields, self.page)
 
     def test_rpcs_are_listed_in_order_of_their_stream_numbers(self) -> None:
         rows = [self.page.index(f"``/raft/{name}``") for name in RPCS[1:]]

@@ -43,6 +43,8 @@ BUDGETS = {
     ("get", 256): 224,
     ("command", 1): 1490,
     ("command", 256): 261,
+    ("command at a follower", 1): 1779,
+    ("command at a follower", 256): 335,
     ("query", 1): 609,
     ("query", 256): 103,
     ("payment on fields", 1): 1997,
@@ -80,14 +82,14 @@ def agent_for(cluster: Cluster[Any, Any, Any]) -> IAgent:
 
 @contextmanager
 def caller(kind: str) -> Iterator[tuple[Cluster[Any, Any, Any], Callable[[], Deferred[Any]]]]:
-    """Yield a cluster, and a function that makes one call at its leader: through a client, or at the node itself."""
+    """Yield a cluster, and a function that makes one call: at a node, or through a client of the leader."""
     if kind == "typed command":
         with Cluster(Application(settings.make_machine, types=settings.TYPES)) as machines:
             yield machines, partial(machines.node().propose, settings.SET)
-    elif kind in ("command", "query"):
+    elif kind in ("command", "command at a follower", "query"):
         with Cluster(Counter) as counters:
-            node = counters.node()
-            yield counters, lambda: node.propose(Counter.add(1)) if kind == "command" else node.query(Counter.read())
+            node = counters.node(counters.wait_for_leader() % 3 + 1) if "follower" in kind else counters.node()
+            yield counters, lambda: node.query(Counter.read()) if kind == "query" else node.propose(Counter.add(1))
     elif kind in ("put", "get"):
         with Cluster(kv.APPLICATION) as store:
             keys = kv.KeyValueClient(store.clock, [store.node().client_address], agent=agent_for(store))

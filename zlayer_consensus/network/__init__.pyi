@@ -41,6 +41,8 @@ from ._messages import MAX_STATUS_BYTES as MAX_STATUS_BYTES
 from ._messages import MAX_TIMEOUT_MS as MAX_TIMEOUT_MS
 from ._messages import OperateReply as OperateReply
 from ._messages import OperateRequest as OperateRequest
+from ._messages import OutcomesReply as OutcomesReply
+from ._messages import OutcomesRequest as OutcomesRequest
 from ._messages import ProbeReply as ProbeReply
 from ._messages import ProbeRequest as ProbeRequest
 from ._messages import ProposeReply as ProposeReply

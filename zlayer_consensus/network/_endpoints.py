@@ -91,6 +91,13 @@ _ENDPOINTS = (
         request_limit=messages.MAX_PROPOSAL_BYTES + _SMALL,
         reply_limit=messages.MAX_OUTCOME_BYTES + _SMALL,
     ),
+    Endpoint(
+        "outcomes",
+        "forward",
+        messages.OutcomesRequest,
+        messages.OutcomesReply,
+        reply_limit=messages.MAX_OUTCOME_BYTES + _MIB,
+    ),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

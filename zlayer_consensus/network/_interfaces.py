@@ -23,6 +23,8 @@ from ._messages import (
     IdentifyRequest,
     OperateReply,
     OperateRequest,
+    OutcomesReply,
+    OutcomesRequest,
     ProbeReply,
     ProbeRequest,
     ProposeReply,
@@ -45,6 +47,7 @@ RpcRequest = (
     | StatusRequest
     | ProbeRequest
     | QueryRequest
+    | OutcomesRequest
 )
 """Any request between nodes. Requests and replies are immutable."""
 RpcReply = (
@@ -57,6 +60,7 @@ RpcReply = (
     | StatusReply
     | ProbeReply
     | QueryReply
+    | OutcomesReply
 )
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]

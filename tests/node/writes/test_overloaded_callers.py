@@ -6,18 +6,23 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, cycle, islice, repeat
+from random import Random
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 
 import zlayer_consensus as zc
 from tests.kits.kv.store_clients import ConnectionsTestCase
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.client import ApplicationClient, _caller
-from zlayer_consensus.errors import OutcomeUnknown, Overloaded
+from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, Overloaded
+from zlayer_consensus.network import OutcomesReply
+from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.node._writes._forward_server import ForwardServer
+from zlayer_consensus.raft import EARLY_OUTCOMES_LEVEL
 from zlayer_consensus.testing._sites import client_site
 
 
@@ -72,12 +77,66 @@ class FollowerTests(FloodTestCase):
     def test_commands_with_the_default_timeout_go_on_during_a_long_flood(self) -> None:
         self.flood(self.follower, 40, [10])
 
-    def test_large_commands_that_queue_at_the_follower_are_refused_there_and_reported(self) -> None:
+    def test_large_commands_that_share_batches_are_refused_in_time(self) -> None:
         self.flood(self.follower, 8, [2], padding=70_000)
+
+    def test_large_commands_that_queue_at_the_follower_are_refused_there_and_reported(self) -> None:
+        self.flood(self.follower, 8, [2], padding=600_000)
         self.assertEqual(len(problems_of(self.follower, "too_many_commands")), 1)
 
     def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
         self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
+
+    def bursts(self, count: int, padding: int = 0, **options: Any) -> None:
+        """Propose bursts of 60 commands, whose timeouts alternate. The leader needs 6 s for each."""
+        self.propose(Mill.grind(0), self.follower)
+        calls: list[Deferred[str]] = []
+        for _ in range(count):
+            for timeout in [2, 60] * 30:
+                call = self.follower.propose(Mill.grind(0.1, bytes(padding)), timeout=timeout, **options)
+                calls.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+            self.cluster.run(2)
+        names = self.cluster.result(gatherResults(calls))
+        self.assertEqual((set(names[::2]), set(names[1::2])), ({"ok", "Overloaded"}, {"ok"}), Counter(names))
+        self.assertEqual(self.propose(Mill.grind(0)), names.count("ok") + 2)
+
+    def test_outcomes_are_definite_if_short_and_long_timeouts_alternate_in_bursts(self) -> None:
+        self.bursts(4)
+
+    def test_outcomes_of_such_bursts_are_definite_without_a_session_too(self) -> None:
+        self.bursts(2, retry=False)
+
+    def test_outcomes_of_such_bursts_are_definite_if_the_batches_are_large(self) -> None:
+        self.bursts(2, padding=2000)
+
+    def test_results_of_slow_batches_arrive_in_the_order_of_their_calls_and_none_waits_for_a_later_one(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        self.cluster.network.default.delay = 0.01, 0.01  # no message overtakes another, as on a stream
+        random, results = Random(1), list[int]()
+        for _ in range(20):
+            for _ in range(10):
+                _ = self.follower.propose(Mill.grind(random.choice((0, 0.03))), timeout=6).addBoth(results.append)
+            self.cluster.run(0.1)
+        self.cluster.until(lambda: len(results) == 200)
+        self.assertEqual(results, list(range(2, 202)))
+        quick, slow = (self.follower.propose(Mill.grind(each)) for each in (0.05, 2.5))
+        self.cluster.result(quick, 1)
+        self.cluster.result(slow)
+
+    def test_question_for_outcomes_is_repeated_if_it_fails_or_overtakes_its_batch(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        outcomes, faults = ForwardServer.outcomes, [succeed(OutcomesReply()), fail(Overloaded("a queue", 1))]
+        self.patch(ForwardServer, "outcomes", lambda *given: faults.pop() if faults else outcomes(*given))
+        quick, slow = (self.follower.propose(Mill.grind(each), timeout=each + 2) for each in (0.05, 2.5))
+        self.assertEqual((self.cluster.result(quick), self.cluster.result(slow), faults), (2, 3, []))
+
+    def test_reply_has_all_outcomes_if_the_earlier_ones_are_lost(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        outcomes = ForwardServer.outcomes
+        self.patch(ForwardServer, "outcomes", lambda *given: outcomes(*given).addCallback(lambda _: Deferred()))
+        calls = [self.follower.propose(Mill.grind(0.5), retry=False) for _ in range(3)]
+        self.assertEqual(self.cluster.result(gatherResults(calls)), [2, 3, 4])
+        self.assertEqual(parts(self.leader).requests._forwarded._unfinished, {})
 
     def test_patient_command_holds_no_hurried_ones_back_that_follow_it(self) -> None:
         self.propose(Mill.grind(0), self.follower)
@@ -107,9 +166,9 @@ class FollowerTests(FloodTestCase):
     def test_timeout_of_one_command_gets_no_other_repeated(self) -> None:
         self.propose(Mill.grind(0), self.follower)
         *patient, hurried = (self.follower.propose(Mill.grind(1), timeout=each) for each in (10, 10, 0.3))
-        self.cluster.error(hurried, OutcomeUnknown)
+        self.cluster.error(hurried, DeadlineExceeded)
         self.cluster.run(0.65)
-        self.assertEqual(parts(self.follower).proposals.counts.pending, 3)  # the batch has no reply yet
+        self.assertEqual(parts(self.follower).proposals.counts.pending, 2)  # one attempt for each patient one
         self.assertEqual(self.cluster.result(gatherResults(patient)), [2, 3])
 
     def test_command_whose_reply_is_lost_is_repeated_although_later_ones_get_results(self) -> None:
@@ -148,6 +207,15 @@ class FollowerTests(FloodTestCase):
         self.assertEqual(self.cluster.result(slow), 1)
 
 
+class FormerLevelTests(FloodTestCase):
+    def test_leader_that_may_have_version_0_5_is_not_asked_for_outcomes(self) -> None:
+        self.patch(_declaration, "TOOLKIT_LEVEL", EARLY_OUTCOMES_LEVEL - 1)
+        self.patch(ForwardServer, "outcomes", asked := Mock())
+        self.begin()
+        calls = [self.follower.propose(Mill.grind(0.5, bytes(70_000))) for _ in range(3)]
+        self.assertEqual((self.cluster.result(gatherResults(calls)), asked.call_count), ([1, 2, 3], 0))
+
+
 class ClientTests(FloodTestCase, ConnectionsTestCase):
     def setUp(self) -> None:
         self.begin()
@@ -176,6 +244,17 @@ class ClientTests(FloodTestCase, ConnectionsTestCase):
 
     def test_refused_command_is_repeated_while_there_is_time_for_a_reply(self) -> None:
         self.assertEqual(self.cluster.result(self.overloaded_client(0, 5).propose(Mill.grind(1), timeout=10)), 2)
+
+    def test_command_is_repeated_after_three_seconds_if_the_request_of_its_follower_is_lost(self) -> None:
+        client = self.client(self.follower)
+        self.cluster.result(client.propose(Mill.grind(0)))
+        link = self.cluster.network.link(self.follower.peer_address, self.leader.peer_address)
+        link.loss, call = 1, client.propose(Mill.grind(0), timeout=30)
+        self.cluster.run(0.1)
+        link.loss = 0
+        self.cluster.run(2)
+        self.assertNoResult(call)
+        self.assertEqual(self.cluster.result(call, 1.2), 2)
 
     def keep_queue_long(self, seconds: int) -> None:
         """Let the leader's own program keep about 7 s of commands in its queue."""

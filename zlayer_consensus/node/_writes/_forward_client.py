@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import islice
-from operator import attrgetter
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 import attrs
@@ -40,13 +40,15 @@ from ...network import (
     ForwardedProposal,
     OperateReply,
     OperateRequest,
+    OutcomesReply,
+    OutcomesRequest,
     Progress,
     ProposeReply,
     ProposeRequest,
     RpcReply,
     decode_forwarded_error,
 )
-from ...raft import EntryKind, RaftCore
+from ...raft import EARLY_OUTCOMES_LEVEL, EntryKind, RaftCore
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import TOO_MANY_COMMANDS
@@ -60,22 +62,10 @@ from .._state._applied import AppliedState
 
 _LARGE_BYTES = 64 << 10
 """On a slow link, a transport may see no progress of a larger batch for seconds."""
-_SPREAD = 0.1
-"""The proposals of a batch were made within this part of the time that the most urgent one has left."""
-_HOLD, _SHORTEST_HOLD_SECONDS = _SPREAD / 2, 0.025
-"""A batch without a reply holds the next one back for this part of that one's time, which thus takes all that wait."""
+_HOLD, _SHORTEST_HOLD_SECONDS = 0.05, 0.025
+"""The part of its time for which a proposal waits for the reply to a whole batch: its own, or the one before."""
 _LONGEST_WAIT, _LONGEST_REPLY = 0.75, 0.9
 """The part of its time that a command may wait here, and the part of the rest that the leader's reply may take."""
-_SLOW_SECONDS = 0.25
-"""A leader that takes longer to reply may be overloaded."""
-_QUEUE_SECONDS = 1.0
-"""If it takes longer than this, distance or a slow disk are hardly the reason."""
-_OVERLOADED_SECONDS = 3.0
-"""How long a leader's refusal counts as a sign of overload."""
-_BURST = 32
-"""So many proposals may make the leader slow by themselves, and a further request adds little to their cost."""
-_MANY_REQUESTS = 64
-"""With so many in flight, no batch is divided. Over HTTP, each takes a connection."""
 _SMALL_RESULT_BYTES = 1024
 """The leader's reply always has room for such a result."""
 
@@ -87,23 +77,30 @@ _T = TypeVar("_T")
 class _Sent:
     """A batch of proposals that was sent to a leader.
 
+    :param proposals: by their position in the request, those that have no outcome yet.
     :param moved_at: when it was sent, or when more of its bytes last arrived.
     """
 
     leader_id: int
     term: int
-    proposals: list[Proposal]
+    number: int
+    proposals: dict[int, Proposal]
     started_at: float
     moved_at: float = attrs.field(init=False)
-    size: int = attrs.field(init=False)
+    count: int = attrs.field(init=False)
+    is_arriving: bool = attrs.field(init=False)
+    """Whether it is large, and may still be on its way."""
     commands: set[bytes] = attrs.field(init=False)
     results: dict[int, bytes | None] = attrs.Factory(dict)
     """By index, the large results that its commands have had at this node."""
+    timer: Timer | None = None
+    """Asks for its first outcomes."""
 
     def __attrs_post_init__(self) -> None:
-        self.moved_at = self.started_at
-        self.size = sum(len(each.entry.payload) for each in self.proposals)
-        self.commands = {each.entry.payload for each in self.proposals if each.entry.kind == EntryKind.COMMAND}
+        entries = [each.entry for each in self.proposals.values()]
+        self.moved_at, self.count = self.started_at, len(entries)
+        self.is_arriving = sum([len(each.payload) for each in entries]) > _LARGE_BYTES
+        self.commands = {each.payload for each in entries if each.kind == EntryKind.COMMAND}
 
 
 class _AwaitingApply(NamedTuple):
@@ -179,6 +176,9 @@ class ForwardClient(Part):
     only for a small part of their timeout: they have to wait at the leader, which knows what it can run in time. A
     large batch may still be on its way, and holds the next one back for up to ``rpc_timeout``.
 
+    The leader replies when all proposals of a batch have an outcome. If that takes long, this node asks for those that
+    are there, so that no call waits for a later one. The reply repeats them, so it does no harm if a question fails.
+
     Callers get their results once this node has applied the batch, so that its state includes their own writes. They
     wait for a heartbeat interval at most, and the wait never turns a result into an error.
 
@@ -219,8 +219,6 @@ class ForwardClient(Part):
         self._is_member = bool(core.membership.members)
         self._result_at, self._result_seconds = -math.inf, 0.0
         """When the present leader has last replied with a result, and how long that has taken."""
-        self._overloaded_at = -math.inf
-        """The time of its last reply, if that has refused a proposal with ``Overloaded``."""
 
     def add(self, batch: Sequence[Proposal]) -> None:
         """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
@@ -258,7 +256,7 @@ class ForwardClient(Part):
             self._wait_until = math.inf
         elif self._wait_until == math.inf or not was_member:
             self._wait_until = self._clock.seconds() + 2 * self._config.election_timeout_max
-        self._not_before = self._result_at = self._overloaded_at = -math.inf
+        self._not_before = self._result_at = -math.inf
         self._result_seconds, now = 0.0, self._clock.seconds()
         for proposal in self._waiting:  # the wait for a leader is no sign of overload
             proposal.queued_at = now
@@ -289,24 +287,27 @@ class ForwardClient(Part):
             else:
                 pause = 0
                 if not self._refuse_late(unanswered, now):  # else their callers may have changed anything
-                    self._send_batch(leader_id, now, unanswered)
+                    self._send(self._next_batch(), leader_id, now)
         self._send_in(pause)
 
     def _held_until(self, unanswered: list[_Sent]) -> float:
         """Return until when the next batch waits for a reply to those before it."""
         config, newest = self._config, unanswered[-1]
-        if any(each.size > _LARGE_BYTES and each.started_at == newest.started_at for each in unanswered):
+        if newest.is_arriving:
             return newest.moved_at + config.bulk_timeout
         if len(unanswered) < config.inflight_forwards:
             return -math.inf
-        deadline = min([each.deadline for each in islice(self._waiting, MAX_FORWARDED)])
-        hold = max(_SHORTEST_HOLD_SECONDS, _HOLD * (deadline - newest.moved_at))
-        return newest.moved_at + min(hold, config.election_timeout_min)
+        return self._end_of_hold(islice(self._waiting, MAX_FORWARDED), newest.moved_at)
+
+    def _end_of_hold(self, proposals: Iterable[Proposal], start: float) -> float:
+        """Return until when the most urgent of some proposals can wait for the reply to a whole batch."""
+        hold = max(_SHORTEST_HOLD_SECONDS, _HOLD * (min([each.deadline for each in proposals]) - start))
+        return start + min(hold, self._config.election_timeout_min)
 
     def _refuse_late(self, unanswered: list[_Sent], now: float) -> bool:
         """Refuse the commands that have too little time left to get a reply; return whether there were any.
 
-        The leader would refuse them, too, but it replies to a batch as a whole, so their outcome would stay unknown.
+        The leader cannot do that, because it knows neither the distance, nor what waits here behind a large batch.
         """
         # A single batch without a reply may be lost, and a single slow reply may be due to one slow command.
         needed = min(self._result_seconds, now - unanswered[0].started_at) / _LONGEST_REPLY if unanswered else 0
@@ -330,53 +331,22 @@ class ForwardClient(Part):
     def _next_batch(self) -> list[Proposal]:
         """Take as many proposals from the front of the queue as fit into one request."""
         batch: list[Proposal] = []
-        size, limit, now = 0, self._config.max_payload_bytes, self._clock.seconds()
-        most_urgent = self._waiting[0]
+        size, limit = 0, self._config.max_payload_bytes
         while self._waiting and len(batch) < MAX_FORWARDED:
             proposal = self._waiting[0]
             if proposal.called:  # expired or cancelled, and never sent
                 self._waiting.popleft().release()
                 continue
             size += len(proposal.entry.payload)
-            # The reply waits for the last call, and must not come too late for any other.
-            distance = abs(proposal.submitted_at - most_urgent.submitted_at)
-            if batch and (size > limit or distance > _SPREAD * (most_urgent.deadline - now)):
+            if batch and size > limit:
                 break
-            if not batch or proposal.deadline < most_urgent.deadline:
-                most_urgent = proposal
             batch.append(self._waiting.popleft())
         return batch
 
-    def _expected_wait(self, unanswered: list[_Sent], now: float) -> float:
-        """Return the seconds that a result may take. A request that a later result has overtaken may be lost."""
-        if now < self._overloaded_at + _OVERLOADED_SECONDS:
-            return math.inf
-        for sent in unanswered:
-            if self._result_at - sent.started_at <= self._result_seconds:
-                return max(self._result_seconds, now - sent.started_at)
-        return self._result_seconds
-
-    def _send_batch(self, leader_id: int, now: float, unanswered: list[_Sent]) -> None:
-        """Send the next batch; to a slow leader in groups, so that no reply waits for calls with much more time."""
-        batch, wait = self._next_batch(), self._expected_wait(unanswered, now)
-        may_be_slow = wait > _SLOW_SECONDS or len(batch) >= _BURST
-        may_divide = len(unanswered) < _MANY_REQUESTS
-        if may_be_slow:
-            end = _end_of_batch(batch, now, wait, may_divide)
-            self._waiting.extendleft(reversed(batch[end:]))
-            del batch[end:]
-        groups = _by_deadline(batch, now) if may_divide and (may_be_slow or unanswered) else [batch]
-        requests = [_Sent(leader_id, self._core.term, each, now) for each in groups]
-        self._in_flight |= dict.fromkeys(requests)
-        for sent in requests:
-            if sent in self._in_flight:  # an earlier one may have failed at once, and its caller have stopped the node
-                self._send(sent)
-
-    def _send(self, sent: _Sent) -> None:
-        now = sent.moved_at
+    def _send(self, batch: list[Proposal], leader_id: int, now: float) -> None:
         forwarded = []
         longest = 0.001
-        for proposal in sent.proposals:
+        for proposal in batch:
             payload, kind, session, sequence, frees = proposal.entry
             remaining = proposal.deadline - now
             longest = max(longest, remaining)
@@ -387,25 +357,71 @@ class ForwardClient(Part):
                     payload, int(kind), session, sequence, _milliseconds(remaining), frees, proposal.previous
                 )
             )
-        request = ProposeRequest(sent.term, *self._numbers.take(sent.term), tuple(forwarded))
+        request = ProposeRequest(self._core.term, *self._numbers.take(self._core.term), tuple(forwarded))
+        sent = _Sent(leader_id, request.term, request.number, dict(enumerate(batch)), now)
+        self._in_flight[sent] = None
+        if len(batch) > 1 and self._core.settled_membership.levels.toolkit >= EARLY_OUTCOMES_LEVEL:
+            sent.timer = Timer(self._clock, partial(self._ask, sent))
+            sent.timer.start_by(self._end_of_hold(batch, now))
 
         def moved(_size: int) -> None:
             sent.moved_at = self._clock.seconds()
 
-        _ = self._call(sent.leader_id, request, longest, moved).addCallbacks(
+        _ = self._call(leader_id, request, longest, moved).addCallbacks(
             self._replied, self._failed, callbackArgs=(sent,), errbackArgs=(sent,)
         )
 
-    def _end(self, sent: _Sent, outcomes: Sequence[_Outcome], term: int = 0, commit: int = 0) -> None:
-        """Settle the proposals of a batch, and let the next one go. Those that may wait for a leader do so.
+    def _ask(self, sent: _Sent) -> None:
+        """Ask for the next outcomes of a batch. The last one comes with its reply."""
+        waiting = [each for each in sent.proposals.values() if not each.called]
+        if not waiting or len(sent.proposals) == 1:
+            return
 
+        def replied(reply: RpcReply | Failure) -> None:
+            if sent.timer is None:  # the batch has ended
+                return
+            if isinstance(reply, OutcomesReply) and reply.outcomes:
+                sent.is_arriving = False
+                sent.timer.start(0)
+                self._take(sent, zip(reply.positions, reply.outcomes, strict=True), reply.term, reply.commit)
+            else:  # the question has failed, or has overtaken the batch
+                sent.timer.start_by(self._end_of_hold(waiting, self._clock.seconds()))
+
+        left = max([each.deadline for each in sent.proposals.values()]) - self._clock.seconds()
+        request = OutcomesRequest(sent.number, sent.count - len(sent.proposals))
+        _ = self._peers.call(sent.leader_id, request, max(0.0, left) + self._config.control_timeout).addBoth(replied)
+
+    def _replied(self, reply: RpcReply, sent: _Sent) -> None:
+        if isinstance(reply, ProposeReply) and len(reply.outcomes) == sent.count:
+            self._take(sent, enumerate(reply.outcomes), reply.term, reply.commit)
+        else:
+            self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
+
+    def _failed(self, failure: Failure, sent: _Sent) -> None:
+        self._end(sent, dict.fromkeys(sent.proposals, self._meaning(failure)))
+
+    def _take(self, sent: _Sent, received: Iterable[tuple[int, ForwardedOutcome]], term: int, commit: int) -> None:
+        """Take outcomes from the leader, each with its position in the batch. Skip those that have come before."""
+        outcomes = {at: self._error_of(each) if each.error else each for at, each in received if at in sent.proposals}
+        for each in outcomes.values():
+            if isinstance(each, ResultUnavailable):
+                self._missing[each.index] = sent.results.get(each.index)
+        if commit and sent.term == self._core.term and sent.commands:  # entries for sessions skip the leader's queue
+            self._result_at = self._clock.seconds()
+            self._result_seconds = self._result_at - sent.started_at
+        self._end(sent, outcomes, term, commit)
+
+    def _end(self, sent: _Sent, outcomes: dict[int, _Outcome], term: int = 0, commit: int = 0) -> None:
+        """Settle proposals of a batch, and let the next batch go. Those that may wait for a leader do so.
+
+        :param outcomes: by position.
         :param term, commit: from the reply. This node should apply ``commit`` before the callers get their outcomes.
         """
         if sent not in self._in_flight:
             return
-        del self._in_flight[sent]
         ended, refused = list[tuple[Proposal, _Outcome]](), list[Proposal]()
-        for proposal, outcome in zip(sent.proposals, outcomes, strict=True):
+        for position, outcome in outcomes.items():
+            proposal = sent.proposals.pop(position)
             # ``OrderedCalls`` repeats its own attempts. It has to see each refusal, because a later call may overtake
             # a refused one, which then must not take effect in a new session.
             if isinstance(outcome, NotLeader | TransferInProgress) and proposal.previous is None:
@@ -414,6 +430,11 @@ class ForwardClient(Part):
                 self._not_before = self._clock.seconds() + self._retry_interval
             else:
                 ended.append((proposal, outcome))
+        if not sent.proposals:
+            del self._in_flight[sent]
+            if sent.timer is not None:
+                sent.timer.cancel()
+                sent.timer = None
         self._waiting.extendleft(reversed(refused))
         for proposal, outcome in ended:
             if commit:
@@ -424,21 +445,6 @@ class ForwardClient(Part):
             self._driver.reported_commit(sent.leader_id, term, commit)
             self.awaiting_apply.deliver_due()
         self._send_in(0)  # last, so that callers who propose again at once get into the next batch
-
-    def _replied(self, reply: RpcReply, sent: _Sent) -> None:
-        if not isinstance(reply, ProposeReply) or len(reply.outcomes) != len(sent.proposals):
-            self._failed(Failure(OutcomeUnknown("the leader responded with the wrong message")), sent)
-            return
-        outcomes = [self._error_of(each) if each.error else each for each in reply.outcomes]
-        for each in outcomes:
-            if isinstance(each, ResultUnavailable) and sent in self._in_flight:
-                self._missing[each.index] = sent.results.get(each.index)
-        if sent.term == self._core.term and sent.commands:  # entries for sessions skip the leader's queue
-            self._overloaded_at = self._clock.seconds() if Overloaded in map(type, outcomes) else -math.inf
-            if reply.commit:
-                self._result_at = self._clock.seconds()
-                self._result_seconds = self._result_at - sent.started_at
-        self._end(sent, outcomes, reply.term, reply.commit)
 
     def applied(self, index: int, command: bytes, value: Any, codec: Codec | None) -> None:
         """Keep the result of a command that this node may have forwarded, in case the leader cannot send it.
@@ -470,9 +476,6 @@ class ForwardClient(Part):
             proposal.fail(ResultUnavailable(outcome.index, describe(error)))
         else:
             proposal.succeed(outcome.index, value)
-
-    def _failed(self, failure: Failure, sent: _Sent) -> None:
-        self._end(sent, [self._meaning(failure)] * len(sent.proposals))
 
     async def operation(self, operation: Operation, timeout: float) -> Any:
         """Have the leader execute an administrative operation; return its result as plain data."""
@@ -532,46 +535,10 @@ class ForwardClient(Part):
         self.awaiting_apply.deliver_all()
         in_flight, self._in_flight = self._in_flight, {}
         waiting = self.take_back()
-        for proposal in [each for sent in in_flight for each in sent.proposals]:
+        for proposal in [each for sent in in_flight for each in sent.proposals.values()]:
             proposal.fail(OutcomeUnknown("the node stopped after it had forwarded the request"))
         for proposal in waiting:
             proposal.fail(NodeStopped(self._lifecycle.cause))
-
-
-def _end_of_batch(batch: list[Proposal], now: float, wait: float, may_divide: bool) -> int:
-    """Return the position from which proposals are left for later batches.
-
-    Those that must share a request need close deadlines. Otherwise the leader's refusal of one would wait for the
-    result of another, and its outcome would be unknown. But each further batch is held back. So a burst is divided at
-    one position at most. Behind a queue, the further batches together may add as much as the ``wait`` for a result.
-    """
-    deadlines = list(map(attrgetter("deadline"), batch))
-    shortest = min(deadlines) - now
-    if max(deadlines) - now <= (1 + _SPREAD) * shortest:
-        return len(batch)
-    ends, least, most = list[int](), math.inf, -math.inf
-    for position, proposal in enumerate(batch):
-        if proposal.previous is not None or not may_divide:
-            left = max(0.0, proposal.deadline - now)
-            least, most = min(least, left), max(most, left)
-            if most > (1 + _SPREAD) * least:
-                ends.append(position)
-                least = most = left
-    has_queue = wait >= min(_QUEUE_SECONDS, _LONGEST_WAIT * shortest)
-    if ends and has_queue and len(ends) * _HOLD * shortest < wait:
-        return ends[0]
-    return ends[0] if len(ends) == 1 and len(batch) >= _BURST else len(batch)
-
-
-def _by_deadline(batch: list[Proposal], now: float) -> list[list[Proposal]]:
-    """Group proposals whose deadlines are close. Ordered calls stay together, since groups may overtake each other."""
-    groups: list[list[Proposal]] = []
-    for proposal in sorted((each for each in batch if each.previous is None), key=attrgetter("deadline")):
-        if not groups or proposal.deadline - now > (1 + _SPREAD) * (groups[-1][0].deadline - now):
-            groups.append([])
-        groups[-1].append(proposal)
-    ordered = [each for each in batch if each.previous is not None]
-    return [*groups, ordered] if ordered else groups
 
 
 def _milliseconds(seconds: float) -> int:

@@ -5,7 +5,9 @@ Proposals go on to ``Proposals.submit``, like those of the leader's own clients,
 
 from __future__ import annotations
 
-from twisted.internet.defer import Deferred
+from itertools import islice
+
+from twisted.internet.defer import Deferred, succeed
 from twisted.python.failure import Failure
 
 from ..._encoding import cbor
@@ -28,11 +30,14 @@ from ...network import (
     ForwardedProposal,
     OperateReply,
     OperateRequest,
+    OutcomesReply,
+    OutcomesRequest,
     ProposeReply,
     ProposeRequest,
     encode_forwarded_error,
 )
 from ...raft import EntryKind, HardState, NewEntry, RaftCore, Role, RunId
+from .._base._clock import NodeClock, Timer
 from .._base._context import NodeContext, Part
 from .._base._lifecycle import error_in
 from .._execution._proposal import Applied, Proposal, TooEarly, check_session
@@ -76,6 +81,8 @@ class ForwardServer(Part):
         self._applied = applied
         self._duplicates = DuplicateFilter(node.me.node_id, start)
         self._operations = 0
+        self._unfinished: dict[tuple[int, RunId, int], _Results] = {}
+        """The batches that have no reply yet, by their sender, its run, and their number."""
 
     def _refusal(self, envelope: Envelope, request: ProposeRequest | OperateRequest) -> ConsensusError | None:
         """Return the reason to refuse a request, or None to execute it."""
@@ -92,7 +99,7 @@ class ForwardServer(Part):
 
     def propose(self, envelope: Envelope, request: ProposeRequest) -> Deferred[ProposeReply]:
         """Propose the commands of another node's clients; fires with one outcome for each."""
-        results = _Results(len(request.proposals), self._core, self._applied)
+        results = _Results(len(request.proposals), self._core, self._applied, self._clock)
         refusal = self._refusal(envelope, request)
         for position, forwarded in enumerate(request.proposals):
             if refusal is not None:
@@ -108,7 +115,20 @@ class ForwardServer(Part):
             _ = proposal.addCallbacks(
                 results.applied, results.refused, callbackArgs=(position, forwarded.kind), errbackArgs=(position,)
             )
+        if not results.ended.called:
+            key = envelope.sender_id, envelope.sender_run_id, request.number
+            self._unfinished[key] = results
+            _ = results.ended.addCallback(self._forget, key)
         return results.ended
+
+    def _forget(self, reply: ProposeReply, key: tuple[int, RunId, int]) -> ProposeReply:
+        del self._unfinished[key]
+        return reply
+
+    def outcomes(self, envelope: Envelope, request: OutcomesRequest) -> Deferred[OutcomesReply]:
+        """Fires with further outcomes of a batch, as soon as it has any; with none if it is not in progress."""
+        results = self._unfinished.get((envelope.sender_id, envelope.sender_run_id, request.number))
+        return succeed(OutcomesReply()) if results is None else results.after(request.known)
 
     def _submit(self, forwarded: ForwardedProposal) -> Proposal:
         """Submit one forwarded proposal. The processor checks a command before it gets into the log.
@@ -167,14 +187,37 @@ def _encode_error(error: BaseException) -> tuple[str, bytes]:
 class _Results:
     """Collects the outcomes of a batch of forwarded proposals. ``ended`` fires when all of them are there."""
 
-    def __init__(self, count: int, core: RaftCore, state: AppliedState) -> None:
+    def __init__(self, count: int, core: RaftCore, state: AppliedState, clock: NodeClock) -> None:
         self._core = core
         self._state = state
         self._commit = 0
         self.ended: Deferred[ProposeReply] = Deferred()
-        self._outcomes: list[ForwardedOutcome | None] = [None] * count
-        self._missing = count
+        self._outcomes: dict[int, ForwardedOutcome] = {}
+        """By position, in the order in which they arose."""
+        self._count = count
         self._room = MAX_OUTCOME_BYTES - count * _RESERVED
+        self._asked: Deferred[OutcomesReply] | None = None
+        self._known = 0
+        self._timer = Timer(clock, self._send_early)
+
+    def after(self, known: int) -> Deferred[OutcomesReply]:
+        """Fires with the outcomes after so many, once there are any; with none if ``ended`` fires first."""
+        self._reply(OutcomesReply())  # the sender asks once at a time, so this one was a copy, or was given up
+        asked = self._asked = Deferred()
+        self._known = known
+        if len(self._outcomes) > known:
+            self._send_early()
+        return asked
+
+    def _send_early(self) -> None:
+        new = dict(islice(self._outcomes.items(), self._known, None))
+        self._reply(OutcomesReply(bytes(new), tuple(new.values()), self._core.term, self._commit))
+
+    def _reply(self, reply: OutcomesReply) -> None:
+        asked, self._asked = self._asked, None
+        if asked is not None:
+            self._timer.cancel()
+            asked.callback(reply)
 
     def applied(self, applied: Applied, position: int, kind: int) -> None:
         """Add the encoded result of a proposal."""
@@ -213,9 +256,12 @@ class _Results:
 
     def _add(self, position: int, error: str, payload: bytes, index: int) -> None:
         self._outcomes[position] = ForwardedOutcome(error, payload, index)
-        self._missing -= 1
-        if not self._missing:
-            self.ended.callback(ProposeReply(tuple(filter(None, self._outcomes)), self._core.term, self._commit))
+        if len(self._outcomes) == self._count:
+            outcomes = tuple([self._outcomes[each] for each in range(self._count)])
+            self.ended.callback(ProposeReply(outcomes, self._core.term, self._commit))
+            self._reply(OutcomesReply())
+        elif self._asked is not None and not self._timer.active():
+            self._timer.start(0)  # the outcomes of one turn of the event loop share a reply
 
 
 class DuplicateFilter:

@@ -43,6 +43,8 @@ from ...network import (
     IRaftService,
     OperateReply,
     OperateRequest,
+    OutcomesReply,
+    OutcomesRequest,
     ProbeReply,
     ProbeRequest,
     ProposeReply,
@@ -102,6 +104,7 @@ REQUESTS: dict[str, Any] = {
     "status": StatusRequest(1_700_000_000_000),
     "probe": ProbeRequest(),
     "query": QueryRequest(b"query", 12, 5000),
+    "outcomes": OutcomesRequest(7, 1),
 }
 """An example of each request, by the name of its RPC."""
 
@@ -122,6 +125,7 @@ REPLIES: dict[str, Any] = {
         status=b'{"id":2,"role":"leader","term":5}',
         events=(Event(1_700_000_000_001, "info", "node 2 is leader in term 5"),),
     ),
+    "outcomes": OutcomesReply(b"\x01", (ForwardedOutcome("", b"result", 12),), 5, 12),
 }
 """An example of each reply, by the name of its RPC."""
 
