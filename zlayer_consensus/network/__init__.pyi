@@ -23,6 +23,8 @@ from ._interfaces import ITransport as ITransport
 from ._interfaces import Progress as Progress
 from ._interfaces import RpcReply as RpcReply
 from ._interfaces import RpcRequest as RpcRequest
+from ._messages import AbandonReply as AbandonReply
+from ._messages import AbandonRequest as AbandonRequest
 from ._messages import DigestAt as DigestAt
 from ._messages import DigestReply as DigestReply
 from ._messages import DigestRequest as DigestRequest
@@ -37,6 +39,7 @@ from ._messages import MAX_DIGESTS as MAX_DIGESTS
 from ._messages import MAX_EVENTS as MAX_EVENTS
 from ._messages import MAX_FORWARDED as MAX_FORWARDED
 from ._messages import MAX_OUTCOME_BYTES as MAX_OUTCOME_BYTES
+from ._messages import MAX_QUERIES as MAX_QUERIES
 from ._messages import MAX_STATUS_BYTES as MAX_STATUS_BYTES
 from ._messages import MAX_TIMEOUT_MS as MAX_TIMEOUT_MS
 from ._messages import OperateReply as OperateReply

@@ -98,6 +98,13 @@ _ENDPOINTS = (
         messages.OutcomesReply,
         reply_limit=messages.MAX_OUTCOME_BYTES + _MIB,
     ),
+    Endpoint(
+        "abandon",
+        "query",
+        messages.AbandonRequest,
+        messages.AbandonReply,
+        request_limit=32 * messages.MAX_QUERIES + _SMALL,
+    ),
 )
 
 ENDPOINTS = {endpoint.name: endpoint for endpoint in _ENDPOINTS}

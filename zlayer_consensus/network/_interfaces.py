@@ -17,6 +17,8 @@ from zope.interface import Interface
 from .._encoding.validation import size_or_empty
 from ..raft import NO_RUN_ID, ClusterId, Incarnation, NodeId, OptionalId, Reply, Request, RunId
 from ._messages import (
+    AbandonReply,
+    AbandonRequest,
     DigestReply,
     DigestRequest,
     IdentifyReply,
@@ -48,6 +50,7 @@ RpcRequest = (
     | ProbeRequest
     | QueryRequest
     | OutcomesRequest
+    | AbandonRequest
 )
 """Any request between nodes. Requests and replies are immutable."""
 RpcReply = (
@@ -61,6 +64,7 @@ RpcReply = (
     | ProbeReply
     | QueryReply
     | OutcomesReply
+    | AbandonReply
 )
 """The reply to an :data:`RpcRequest`: each type of request has one type of reply."""
 Progress = Callable[[int], object]

@@ -112,7 +112,7 @@ class FollowerTests(FloodTestCase):
     def test_results_of_slow_batches_arrive_in_the_order_of_their_calls_and_none_waits_for_a_later_one(self) -> None:
         self.propose(Mill.grind(0), self.follower)
         self.cluster.network.default.delay = 0.01, 0.01  # no message overtakes another, as on a stream
-        random, results = Random(1), list[int]()
+        random, results = Random(1), list[object]()
         for _ in range(20):
             for _ in range(10):
                 _ = self.follower.propose(Mill.grind(random.choice((0, 0.03))), timeout=6).addBoth(results.append)

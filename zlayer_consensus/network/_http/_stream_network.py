@@ -21,10 +21,10 @@ class StreamNetwork(HttpNetwork):
     """Calls peers over streams: one connection for each kind of traffic to a peer, which carries all its calls.
 
     This needs a fraction of the CPU time of one HTTP request per call. A stream is opened by an HTTP upgrade request to
-    the peer's :func:`~zlayer_consensus.raft_service_resource`. Calls never wait for that: until the stream is open,
-    they are sent as single requests, as in :class:`~zlayer_consensus.HttpNetwork`. If the peer or a proxy in front of
-    it refuses the upgrade, single requests stay in use, and the upgrade is retried at increasing intervals of up to a
-    minute.
+    the peer's :func:`~zlayer_consensus.raft_service_resource`. Only forwarded queries wait for that. Until the stream
+    is open, other calls are sent as single requests, as in :class:`~zlayer_consensus.HttpNetwork`. If the peer or a
+    proxy in front of it refuses the upgrade, single requests stay in use, and the upgrade is retried at increasing
+    intervals of up to a minute.
 
     With ``wan``, no election or write waits for a new connection. A node with that profile identifies itself to each
     member every 20 seconds. Each reply opens the streams for votes, appends and forwarded proposals, or keeps them

@@ -9,12 +9,14 @@ from typing import Final, TypeVar
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import TimeoutError as TimedOut
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..._http import reason_of
 from ..._util.backoff import backoff
+from ...errors import PeerUnreachable
 from .._endpoints import ENDPOINT_OF
 from .._interfaces import Envelope, Progress, RpcReply, RpcRequest
 from .._messages import IdentifyReply, IdentifyRequest, ProbeRequest
@@ -34,6 +36,9 @@ _LOG_AT_DELAY: Final = 8.0
 _MAX_LINKS: Final = 4096
 _KEPT_OPEN: Final = ("control", "append", "forward")
 """The lanes that an election and the writes after it need."""
+_AWAITED: Final = "query"
+"""The lane whose calls wait for their stream, if the peer has accepted others. It is first used for many calls at once,
+and a TLS handshake for each would keep both ends from their heartbeats."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -129,6 +134,8 @@ class StreamPool:
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):
             return link.stream.call(envelope, request, timeout, progress)
+        if lane == _AWAITED and self.is_used(address):
+            return Deferred.fromCoroutine(self._send_when_open(address, envelope, request, timeout, progress))
         reply = self._call_single(address, envelope, request, timeout, progress)
         if isinstance(request, ProbeRequest):
             return reply  # each needs a new connection
@@ -137,6 +144,18 @@ class StreamPool:
         if link is not None and link.stream is None:
             link.bypassed = True
         return reply.addCallback(self._reached, address, lane, envelope)
+
+    async def _send_when_open(
+        self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
+    ) -> RpcReply:
+        opening = Deferred.fromCoroutine(self.open(address, _AWAITED, envelope))
+        try:
+            stream = await opening.addTimeout(timeout, self._clock)
+        except ConnectionError:
+            return await self._call_single(address, envelope, request, timeout, progress)
+        except TimedOut:
+            raise PeerUnreachable(address, f"no connection within {timeout:g} s", sent=False) from None
+        return await stream.call(envelope, request, timeout, progress)
 
     async def open(self, address: str, lane: str, envelope: Envelope) -> ClientStream:
         """Return the stream of a lane. If there is none, wait for an attempt to open it.

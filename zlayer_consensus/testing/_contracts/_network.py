@@ -30,6 +30,8 @@ from ...errors import (
 )
 from ...network import (
     MAX_OUTCOME_BYTES,
+    AbandonReply,
+    AbandonRequest,
     DigestAt,
     DigestReply,
     DigestRequest,
@@ -105,6 +107,7 @@ REQUESTS: dict[str, Any] = {
     "probe": ProbeRequest(),
     "query": QueryRequest(b"query", 12, 5000),
     "outcomes": OutcomesRequest(7, 1),
+    "abandon": AbandonRequest(b"d" * 32),
 }
 """An example of each request, by the name of its RPC."""
 
@@ -126,6 +129,7 @@ REPLIES: dict[str, Any] = {
         events=(Event(1_700_000_000_001, "info", "node 2 is leader in term 5"),),
     ),
     "outcomes": OutcomesReply(b"\x01", (ForwardedOutcome("", b"result", 12),), 5, 12),
+    "abandon": AbandonReply(),
 }
 """An example of each reply, by the name of its RPC."""
 
