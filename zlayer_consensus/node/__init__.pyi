@@ -18,6 +18,7 @@ from ._base._problems import ProblemKind as ProblemKind
 from ._base._problems import BACKGROUND_FAILED as BACKGROUND_FAILED
 from ._execution._replies import describe as describe
 from ._execution._replies import call_failed as call_failed
+from ._execution._large_calls import ConversionStep as ConversionStep
 from ._snapshots._backup import BackupReader as BackupReader
 from ._server_interface import ServerInterface as ServerInterface
 from ._state._recovery import recover as recover

@@ -21,6 +21,7 @@ from ..raft import Member, Membership
 from ..status import Status
 from ..storage import BackupHeader
 from ._base._problems import Check
+from ._execution._large_calls import ConversionStep
 from ._execution._proposal import Applied, Proposal, ProposeOptions
 from ._parts import Parts
 from ._read_calls import ReadCalls
@@ -190,15 +191,15 @@ class ServerInterface:
         """
         self._runtime.running().live.check_release()
 
-    def convert(self, function: Callable[[], T], size: int, timeout: float) -> Deferred[T]:
+    def convert(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
         """Call a function in a thread. It converts a call or a result of ``size`` bytes, and does not use the state.
 
-        :raises Overloaded: if too many bytes wait for that.
+        :raises Overloaded: if it would be late, or too many bytes wait for that.
 
         :meta private:
         """
         try:
-            return self._runtime.running().large_calls.run(function, size, timeout)
+            return self._runtime.running().large_calls.run(function, size, timeout, step)
         except ConsensusError as error:
             return fail(error)
 

@@ -11,7 +11,7 @@ from twisted.web.iweb import IRequest
 
 from ..._access.rights import Right
 from ..._http import ADMINISTER, ApiError, Options, bad, read_json, reply, reply_json
-from ...node import ConsensusNode
+from ...node import ConsensusNode, ConversionStep
 from ...replicated import ClassMachine, FieldsMachine, list_calls
 from ._clients._application import need
 from ._web._access import principal_of
@@ -60,7 +60,8 @@ class DataApi:
         if options.raw("name") is None:
             return reply_json(request, {"fields": pages.fields()})
         page = pages.page(name, offset, limit) if options.raw("key") is None else pages.item(name, key)
-        body = await self._node.serving.convert(page.as_json, page.size, options.timeout or _CONVERSION_TIMEOUT)
+        timeout = options.timeout or _CONVERSION_TIMEOUT
+        body = await self._node.serving.convert(page.as_json, page.size, timeout, ConversionStep(is_query=True))
         return reply(request, 200, body, b"application/json")
 
     @route("POST", "/v1/sql", ADMINISTER)

@@ -17,13 +17,13 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
 from .._base._lifecycle import end_all
-from .._base._problems import TOO_MANY_QUERIES
+from .._base._problems import TOO_MANY_QUERIES, ProblemKind
+from .._execution._backlog import Backlog
 from .._execution._method_counts import SLOW_SECONDS, MethodCounts
 from .._execution._queries import QueryCall
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._pauses import ApplyPauses
-from ._backlog import Backlog
 from ._interfaces import QUERY_THREADS, PausingQuery, ThreadedQuery
 
 _BATCH_SECONDS: Final = 0.004
@@ -67,10 +67,13 @@ class _Asked(Deferred[Any]):
 class _QueryBacklog(Backlog[_Asked]):
     """The evaluation of a live query waits here without a limit. Only a few of those are asked at a time."""
 
-    _name, _problem = "queries", TOO_MANY_QUERIES
+    _name = "queries"
 
     def _method_of(self, call: _Asked) -> str:
         return call.method
+
+    def _problem_of(self, call: _Asked) -> ProblemKind:
+        return TOO_MANY_QUERIES
 
     def _key_of(self, call: _Asked) -> object:
         return call

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from statistics import fmean
 from traceback import FrameSummary
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import ConversionError, DeadlineExceeded, NodeStopped, Overloaded
+from ...errors import ConsensusError, ConversionError, DeadlineExceeded, NodeStopped, Overloaded
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._deadlines import Deadlines
 from .._base._lifecycle import end_all
+from .._base._problems import TOO_MANY_COMMANDS, TOO_MANY_QUERIES, ProblemKind
+from ._backlog import Backlog
 from ._runner import Job, Runner, time_limit_error
 
 T = TypeVar("T")
@@ -26,20 +30,70 @@ _BATCH_CALLS, _BATCH_SECONDS = 128, 0.01
 """A batch ends at one of these limits."""
 
 
+class ConversionStep(NamedTuple):
+    """What a conversion is a step of. Equal steps are expected to take equally long.
+
+    :param method: the name of a method of the application, or empty. Never a name that a client has made up.
+    :param is_later: whether the node has already worked for the call. Such a step goes ahead of first ones, or in a
+        flood every call would spend its time in the queue twice, and none would succeed.
+    """
+
+    is_query: bool
+    method: str = ""
+    is_later: bool = False
+
+
 class _Conversion(Deferred[Any]):
     """A conversion whose result a caller waits for. Cancelling it ends the wait."""
 
-    def __init__(self, function: Callable[[], object], size: int, timeout: float, deadline: float) -> None:
+    seconds = 0.0
+    """How long it has taken."""
+
+    def __init__(
+        self, function: Callable[[], object], size: int, step: ConversionStep, timeout: float, now: float
+    ) -> None:
         super().__init__()
-        self.function = function
-        """Deleted when it is no longer needed, since its deadline keeps this object for a while."""
+        self.function: Callable[[], object] | None = function
+        """None when it has ended, since its deadline keeps this object for a while."""
         self.size = size
+        self.step = step
         self.timeout = timeout
-        self.deadline = deadline
+        self.submitted_at = now
+        self.deadline = now + timeout
+
+    def fail(self, error: ConsensusError) -> None:
+        """Fail with an error, unless the caller no longer waits."""
+        if not self.called:
+            self.errback(error)
 
     def expire(self) -> None:
         """Fail, because the deadline has passed."""
         self.errback(DeadlineExceeded("the conversion of a call", self.timeout))
+
+
+class _ConversionBacklog(Backlog[_Conversion]):
+    _name = "conversions of calls"
+
+    def _method_of(self, call: _Conversion) -> ConversionStep:
+        return call.step
+
+    def _problem_of(self, call: _Conversion) -> ProblemKind:
+        return _problem_of(call.step)
+
+    def _key_of(self, call: _Conversion) -> object:
+        return call
+
+    def _may_refuse(self, call: _Conversion) -> bool:
+        return True
+
+    def measure(self, done: list[_Conversion]) -> None:
+        """Note the time of the conversions of one batch."""
+        for step in {each.step for each in done}:
+            self.measured(step, fmean([each.seconds for each in done if each.step == step]), self._clock.seconds())
+
+
+def _problem_of(step: ConversionStep) -> ProblemKind:
+    return TOO_MANY_QUERIES if step.is_query else TOO_MANY_COMMANDS
 
 
 class LargeCalls(Part):
@@ -50,23 +104,34 @@ class LargeCalls(Part):
         self._deadlines = deadlines
         self._runner = Runner(node, "large calls")
         self._timer = Timer(node.clock, self._next)
-        self._queue: deque[_Conversion] = deque()
-        self._bytes = 0
         self._running: list[_Conversion] = []
+        self._backlog = _ConversionBacklog(node, lambda: self._running)
+        self._bytes = 0
+        """The size of the conversions that have not ended."""
+        self._batch_size = _BATCH_CALLS
+        """It is small after a batch that has run out of time, since only conversions in the backlog can be refused."""
 
-    def run(self, function: Callable[[], T], size: int, timeout: float) -> Deferred[T]:
-        """Call a function that converts so many bytes.
+    def run(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
+        """Call a function that converts so many bytes. It fails with ``Overloaded`` if it would be late.
 
         :raises Overloaded: if too many bytes wait.
         """
-        if self._bytes >= _MAX_BYTES:
+        if self._bytes >= _MAX_BYTES + sum([each.size for each in self._running if not each.called]):
+            self._problems.refused(_problem_of(step), "refuses calls, because too many bytes wait for their conversion")
             raise Overloaded("bytes of large calls", _MAX_BYTES)
-        conversion = _Conversion(function, size, timeout, self._clock.seconds() + timeout)
+        conversion = _Conversion(function, size, step, timeout, self._clock.seconds())
         self._deadlines.add(conversion, in_order=False)
-        self._queue.append(conversion)
+        insort(self._backlog.queue, conversion, key=lambda each: not each.step.is_later)
         self._bytes += size
+        _ = conversion.addBoth(self._release, conversion)
+        self._backlog.check()
         self._next()
         return conversion
+
+    def _release(self, outcome: object, conversion: _Conversion) -> object:
+        self._bytes -= conversion.size
+        conversion.function = None
+        return outcome
 
     def _next(self) -> None:
         if pause := self._runner.pause():
@@ -74,20 +139,24 @@ class LargeCalls(Part):
             return
         if self._running:
             return
-        taken = [self._queue.popleft() for _ in range(min(len(self._queue), _BATCH_CALLS))]
-        self._bytes -= sum(each.size for each in taken)
+        queue, taken = self._backlog.queue, list[_Conversion]()
+        while queue and len(taken) < self._batch_size:
+            if not (conversion := queue.popleft()).called:
+                taken.append(conversion)
         self._running = taken
         if taken and self._runner.hanging_methods():  # each further one would take another thread
             self._ended([Failure(Overloaded("conversions that hang", 1))] * len(taken))
         elif taken:
             job, outcomes = Job(), list[object]()
             job.method = "a constructor"
-            steps = self._steps(job, [None if each.called else each.function for each in taken], outcomes)
+            steps = self._steps(job, taken, outcomes)
             self._runner.start(job, steps, partial(self._ended, outcomes), partial(self._timed_out, outcomes))
 
-    def _steps(self, job: Job, functions: list[Callable[[], object] | None], outcomes: list[object]) -> Iterator[None]:
-        end = self._clock.seconds() + _BATCH_SECONDS
-        for function in functions:
+    def _steps(self, job: Job, batch: list[_Conversion], outcomes: list[object]) -> Iterator[None]:
+        now = self._clock.seconds()
+        end = now + _BATCH_SECONDS
+        for conversion in batch:
+            started, function = now, conversion.function
             try:
                 outcome = None if function is None else function()
             except Exception:
@@ -95,8 +164,10 @@ class LargeCalls(Part):
             except BaseException as error:  # also SystemExit: it must not end the thread
                 outcome = Failure(ConversionError("call", "declared", type(error).__name__))
             yield
+            now = self._clock.seconds()
+            conversion.seconds = now - started
             outcomes.append(outcome)
-            if job.is_revoked or self._clock.seconds() >= end:
+            if job.is_revoked or now >= end:
                 return
 
     def _timed_out(self, outcomes: list[object], _stack: list[FrameSummary]) -> None:
@@ -106,11 +177,13 @@ class LargeCalls(Part):
     def _ended(self, outcomes: list[object]) -> None:
         """Pass on the outcomes of the first conversions of the batch, and put the others back."""
         batch, self._running = self._running, []
-        self._queue.extendleft(reversed(rest := batch[len(outcomes) :]))
-        self._bytes += sum(each.size for each in rest)
+        done, rest = batch[: len(outcomes)], batch[len(outcomes) :]
+        self._backlog.queue.extendleft(reversed(rest))
+        self._batch_size = len(done) + 1 if rest else _BATCH_CALLS
+        self._backlog.measure(done)
+        self._backlog.check()
         self._timer.start(0)
-        for conversion, outcome in zip(batch, outcomes, strict=False):
-            del conversion.function
+        for conversion, outcome in zip(done, outcomes, strict=False):
             if not conversion.called:
                 conversion.callback(outcome)
         outcomes.clear()  # the runner keeps this list until its next job
@@ -118,5 +191,5 @@ class LargeCalls(Part):
     def stop(self) -> None:
         """Fail all conversions with ``NodeStopped``."""
         self._runner.stop()
-        waiting, self._running, self._queue = [*self._running, *self._queue], [], deque()
+        waiting, self._running, self._backlog.queue = [*self._running, *self._backlog.queue], [], deque()
         end_all(waiting, Failure(NodeStopped(self._lifecycle.cause)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, TypeVar
 
 from twisted.internet.defer import Deferred, execute, fail
 from twisted.logger import Logger
@@ -22,7 +22,7 @@ from ...._encoding.typed import BytesCodec
 from ...._read_sets import LiveResult
 from ...._sizes import size_of
 from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
-from ....node import Application, Applied, ConsensusNode, describe
+from ....node import Application, Applied, ConsensusNode, ConversionStep, describe
 
 FEW_VALUES: Final = 1024
 """Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
@@ -32,6 +32,7 @@ _MAX_MEASURED_BYTES: Final = 128 << 20
 """This is more than all live queries together may take."""
 
 Reserve: TypeAlias = Callable[[int], object]
+_T = TypeVar("_T")
 
 
 class ApplicationCalls:
@@ -58,6 +59,7 @@ class ApplicationCalls:
         sequence: int,
         timeout: float,
         forward: bool | None = None,
+        was_json: bool = False,
     ) -> Deferred[Applied[bytes]]:
         """Propose an encoded command; fires with the index of its entry, and its encoded result."""
         end = self._node.clock.seconds() + timeout
@@ -65,7 +67,7 @@ class ApplicationCalls:
             need(client, Right.WRITE, "propose commands")
             if not self._is_slow(data):
                 return self._propose(self._encode_again(data), client, session, sequence, end, forward)
-            converting = self._node.serving.convert(partial(self._encode_again, data), len(data), timeout)
+            converting = self._convert(partial(self._encode_again, data), data, timeout, False, was_json)
         except BaseException:  # code of the application may raise anything
             converting = fail()
         _ = converting.addErrback(self._redirect, data, is_query=False)
@@ -104,7 +106,14 @@ class ApplicationCalls:
             raise self._check_failed(client, command, Failure()) from error
 
     def query(
-        self, client: Principal, data: bytes, *, timeout: float, stale: bool = False, on_part: object = None
+        self,
+        client: Principal,
+        data: bytes,
+        *,
+        timeout: float,
+        stale: bool = False,
+        on_part: object = None,
+        was_json: bool = False,
     ) -> Deferred[bytes]:
         """Answer an encoded query from this node's state; fires with its encoded result, which is never in parts."""
         end = self._node.clock.seconds() + timeout
@@ -114,7 +123,7 @@ class ApplicationCalls:
             if not self._is_slow(data):
                 query = decode() if len(data) <= _SHORT_BYTES else self._types.kept_encoded(decode(), data)
                 return self._node.serving.query_encoded(query, timeout, stale)
-            converting = self._node.serving.convert(decode, len(data), timeout)
+            converting = self._convert(decode, data, timeout, True, was_json)
         except BaseException:  # code of the application may raise anything
             converting = fail()
         _ = converting.addErrback(self._redirect, data, is_query=True)
@@ -143,7 +152,7 @@ class ApplicationCalls:
 
         need(client, Right.READ, "send queries")
         self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too
-        return self._node.serving.convert(convert, len(data), MAX_TIMEOUT) if self._is_slow(data) else execute(convert)
+        return self._convert(convert, data, MAX_TIMEOUT, True, False) if self._is_slow(data) else execute(convert)
 
     def left(self, end: float) -> float:
         """Return the timeout for the rest of a call that has to end at a certain time."""
@@ -153,6 +162,14 @@ class ApplicationCalls:
         """Return whether a call must not be decoded in the event loop. An unusual encoding may hide its method."""
         slow = self._types.slow_calls
         return has_many_values(data) or (bool(slow) and method_in(data) in ("", *slow))
+
+    def _convert(
+        self, function: Callable[[], _T], data: bytes, timeout: float, is_query: bool, was_json: bool
+    ) -> Deferred[_T]:
+        """Call a function that decodes a call in a thread."""
+        method = method_in(data)
+        step = ConversionStep(is_query, method if method in self._types.slow_calls else "", is_later=was_json)
+        return self._node.serving.convert(function, len(data), timeout, step)
 
     def _decode(self, codec: Any, data: bytes, what: str) -> Any:
         """Decode a call. Any thread may call this."""

@@ -18,7 +18,7 @@ from ...._encoding.typed import Codec, TypedCodec, has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ...._read_sets import LiveResult
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
-from ....node import Applied, ConsensusNode, describe
+from ....node import Applied, ConsensusNode, ConversionStep, describe
 from ._application import FEW_VALUES, ApplicationCalls, Reserve, has_many_values, need
 
 _MAX_VALUES: Final = 1 << 14
@@ -27,7 +27,7 @@ _FEW_BYTES: Final = 256 << 10
 """A result of this size is converted in the event loop, even if JSON makes six times as much of it."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
-_Converted: TypeAlias = tuple[bytes, Callable[[bytes], Awaitable[bytes]]]
+_Converted: TypeAlias = tuple[bytes, Callable[[bytes, float], Awaitable[bytes]]]
 
 
 class JsonCalls:
@@ -72,10 +72,16 @@ class JsonCalls:
         end = self._node.clock.seconds() + timeout
         data, as_json = await self._convert(client, data, timeout, is_query=False)
         index, result = await self._calls.propose(
-            client, data, session=session, sequence=sequence, timeout=self._calls.left(end), forward=forward
+            client,
+            data,
+            session=session,
+            sequence=sequence,
+            timeout=self._calls.left(end),
+            forward=forward,
+            was_json=True,
         )
         try:
-            return Applied(index, await as_json(result))
+            return Applied(index, await as_json(result, self._timeout))
         except Exception as error:  # any other error would tell the client that the command was not applied
             raise ResultUnavailable(index, describe(error)) from error
 
@@ -85,17 +91,17 @@ class JsonCalls:
         """See :meth:`CallHandler.query`."""
         end = self._node.clock.seconds() + timeout
         data, as_json = await self._convert(client, data, timeout, is_query=True)
-        result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale)
-        return await as_json(result)
+        result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale, was_json=True)
+        return await as_json(result, self._calls.left(end))
 
     async def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> LiveResult:
         """See :meth:`ApplicationCalls.next_result`."""
         data, as_json = await self._convert(client, data, self._timeout, is_query=True)
         digest, result = await self._calls.next_result(client, data, known, reserve)
-        return LiveResult(digest, await as_json(result))
+        return LiveResult(digest, await as_json(result, self._timeout))
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> _Converted:
-        """Return a call as other clients would encode it, and the function that converts its result."""
+        """Return a call as other clients would encode it, and the function that converts its result in time."""
         what, known = ("query", self._queries) if is_query else ("command", self._commands)
         need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
         try:
@@ -120,6 +126,7 @@ class JsonCalls:
         if not isinstance(arguments, dict):
             raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
         codec = self._types.client_query_codec if is_query else self._types.client_command_codec
+        step = ConversionStep(is_query, name if name in known else "")
 
         def convert() -> _Converted:
             try:
@@ -128,11 +135,11 @@ class JsonCalls:
                 raise ConversionError(what, name, "it is nested too deeply") from None
             encoded = codec.encode(call)
             of_result = self._types.result_codec(call, large=True) if is_query else self._types.response_codec(call)
-            return encoded, partial(self._as_json, of_result)
+            return encoded, partial(self._as_json, of_result, step._replace(is_later=True))
 
         in_thread = self._types.has_validators(name) or _marks_in(data) > FEW_VALUES
         try:
-            return await self._node.serving.convert(convert, len(data), timeout) if in_thread else convert()
+            return await self._node.serving.convert(convert, len(data), timeout, step) if in_thread else convert()
         except ConversionError:
             # It is only counted: a redirection would hide the caller's mistake during every deploy.
             self._node.serving.redirection(name, data.decode(errors="replace"))
@@ -142,7 +149,7 @@ class JsonCalls:
         release = self._node.metrics().release
         return release is not None and release.number != release.leading
 
-    async def _as_json(self, codec: Codec, data: bytes) -> bytes:
+    async def _as_json(self, codec: Codec, step: ConversionStep, data: bytes, timeout: float) -> bytes:
         def convert() -> bytes:
             result = codec.decode(data)
             if len(data) > _FEW_BYTES and has_long_json(result, MAX_REPLY_BYTES):
@@ -153,7 +160,7 @@ class JsonCalls:
         has_constructors = isinstance(codec, TypedCodec) and codec.has_constructors
         in_thread = has_constructors or len(data) > _FEW_BYTES or has_many_values(data)
         try:
-            return await self._node.serving.convert(convert, len(data), self._timeout) if in_thread else convert()
+            return await self._node.serving.convert(convert, len(data), timeout, step) if in_thread else convert()
         except ConversionError as error:
             if error.type_name != "JSON" and self._has_other_release():
                 raise of_other_release(error, self._node.node_id) from None
