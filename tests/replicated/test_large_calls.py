@@ -5,16 +5,18 @@ from __future__ import annotations
 import gc
 import json
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from decimal import Decimal
+from functools import partial
 from math import inf
 from typing import Annotated, Any
 from unittest.mock import patch
 
 import cbor2
 from pydantic import AfterValidator, BaseModel
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, spend
@@ -40,8 +42,8 @@ class Item:
 
     def __post_init__(self) -> None:
         constructed.append(self.amount)
-        if self.note == "slow":
-            spend(inf)
+        if self.note in ("slow", "costly"):
+            spend(inf if self.note == "slow" else 0.05)
 
 
 def recorded(amount: int) -> int:
@@ -125,7 +127,7 @@ class LargeCallCase(ClassTestCase):
 
     def send(self, method: str, items: list[Any], timeout: float = 60) -> Deferred[Any]:
         if method == "wait":
-            return self.calls.next_result(ANYBODY, encoded("echo", items), b"", lambda _size: None).addCallback(
+            return self.calls.next_result(ANYBODY, encoded("echo", items), b"", lambda _size: None, True).addCallback(
                 lambda result: result.data
             )
         if method == "echo":
@@ -247,9 +249,69 @@ class ConversionTests(LargeCallCase):
         self.patch(_large_calls, "_MAX_BYTES", 2 * MANY)
         waiting = [self.send("echo", [{"note": "slow"}] + [{}] * MANY) for _ in range(3)]
         self.failureResultOf(self.send("echo", [{}] * MANY), zc.Overloaded)
+        self.assertIn("too_many_queries", [each.kind for each in self.node.metrics().problems])
         self.cluster.stop(1)
         for each in waiting:
             self.failureResultOf(each, zc.NodeStopped)
+
+
+def slowly(amount: int) -> int:
+    spend(0.1)
+    return amount
+
+
+class Order(BaseModel):
+    amount: Annotated[int, AfterValidator(slowly)]
+
+
+@dataclass
+class Till(zc.Replicated):
+    """Because of the constructor of an item, each call is converted once more, and so is its result."""
+
+    count: int = 0
+
+    @zc.command
+    def buy(self, order: Order, item: Item) -> Item:
+        self.count += 1
+        return item
+
+    @zc.query
+    def quote(self, order: Order, item: Item) -> Item:
+        return item
+
+
+class FloodTests(ClassTestCase):
+    """Twenty calls in JSON arrive each second, and ten can be validated."""
+
+    def flood(self, method: str, note: str = "", least: int = 80) -> Counter[str]:
+        application = zc.Application(Till)
+        self.node = node = self.start(application, 1)
+        calls = JsonCalls(node, ApplicationCalls(node, application), application.types, 10)
+        send: Any = calls.query if method == "quote" else partial(calls.propose, session=0, sequence=0)
+        data, outcomes = (
+            json.dumps({method: {"order": {"amount": 1}, "item": {"note": note}}}).encode(),
+            list[Deferred[str]](),
+        )
+        for _ in range(300):
+            call = Deferred.fromCoroutine(send(ANYBODY, data, timeout=3))
+            outcomes.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+            self.cluster.run(0.05)
+        names = self.cluster.result(gatherResults(outcomes))
+        self.assertEqual(set(names), {"ok", "Overloaded"})
+        self.assertGreater(names[100:].count("ok"), least)
+        return Counter(names)
+
+    def test_half_of_the_commands_succeed_and_the_others_are_refused_and_reported(self) -> None:
+        succeeded = self.flood("buy")["ok"]
+        self.assertEqual(self.cluster.result(self.node.read_state(lambda till: till.count)), succeeded)
+        self.assertEqual([each.kind for each in self.node.metrics().problems], ["too_many_commands"])
+
+    def test_queries_go_on_if_their_later_conversions_are_slow_too(self) -> None:
+        self.flood("quote", "costly", least=30)
+
+    def test_half_of_the_queries_succeed_and_the_others_are_refused_and_reported(self) -> None:
+        self.flood("quote")
+        self.assertEqual([each.kind for each in self.node.metrics().problems], ["too_many_queries"])
 
 
 class DecodingTests(LargeCallCase):

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from .._callers.retries import is_temporary
 from .._callers.timeouts import WAITING_FOR_RESULT
 from .._callers.waiting import Event, Slots, reply_margin, wait
-from .._encoding.calls import RESULT, WAIT_SECONDS, Reply
+from .._encoding.calls import OTHER_RELEASE, RESULT, WAIT_SECONDS, Reply
 from .._encoding.live_queries import (
     MAX_CHANGES,
     RANDOM_NUMBERS,
@@ -29,7 +29,7 @@ from .._encoding.live_queries import (
     encode_changes,
 )
 from .._read_sets import LiveResult
-from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError
+from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
 from ._calls import Calls
 from ._drivers._driver import Loop
 from ._drivers._responses import CallResponse
@@ -48,6 +48,10 @@ _MOVES, _MOVES_SECONDS = 3, 60.0
 """An address is that of a balancer while it has led to another member so often in that time. A failover is one move."""
 _BALANCED_WAITS: Final = 200
 """So many waits at a time have a connection to a balancer. With its defaults, nginx passes on 256."""
+_LEADING_TRIES: Final = 8
+"""A call for the leading release is repeated so often, since a balancer may pass it to another member each time."""
+_STAY_SECONDS: Final = 30.0
+"""For so long after it has not reached the leading release, the client accepts any other."""
 
 
 class _Results(NamedTuple):
@@ -71,6 +75,7 @@ class LiveQueries:
         """Keeps sets between two waits. Otherwise each result of a loop would leave one at the member for a while."""
         self._member = ""
         """Where new sets go; empty until it is chosen."""
+        self._stays_until = -math.inf
         self._losses = 0
         self._warn_at = -math.inf
         self._nodes: dict[str, bytes] = {}
@@ -155,15 +160,16 @@ class LiveQueries:
             member = self._member = self._member or await self._members.choose(self._left(end))
         results = None
         try:
-            results = await self._calls.watch(encode_changes(changes), member, self._left(end), _parse)
+            results = await self._watch(encode_changes(changes), member, end)
         finally:
-            if results is None or results.member != member:
+            if results is None or results.member not in (member, self._member):
                 self._member = ""
         # A proxy may remove the member's id. Then a lost set is the only sign of a move.
         is_lost = bool(changes.set_id) and not results.set_id and results.member == member
         if self._nodes.setdefault(results.member, results.node) != results.node or (is_lost and not results.node):
             self._nodes[results.member] = results.node
             self._moves.append(self.driver.seconds())
+            self._stays_until = -math.inf  # or the results of two releases would alternate
         if not results.set_id and not (changes.set_id and self.is_balanced):
             self._losses += 1
             if self._losses >= _MANY_LOSSES:
@@ -171,6 +177,29 @@ class LiveQueries:
         elif changes.collected is not None:
             self._losses = 0
         return results
+
+    async def _watch(self, data: bytes, member: str, end: float) -> _Results:
+        """Send a call to the leading release. If this client cannot reach that, the member serves it like a query."""
+        seconds = self.driver.seconds
+        if seconds() >= self._stays_until:
+            if results := await self._watch_leading(data, member, end):
+                return results
+            if found := await self._members.find_leading_release(member, self._left(end) / 4):
+                member = self._member = found
+            until = seconds() + min(_PAUSE_SECONDS, self._left(end) / 4)
+            for _ in range(_LEADING_TRIES):
+                if seconds() < until and (results := await self._watch_leading(data, member, end)):
+                    return results
+            self._stays_until = seconds() + _STAY_SECONDS
+        return await self._calls.watch(data, member, "any", self._left(end), _parse)
+
+    async def _watch_leading(self, data: bytes, member: str, end: float) -> _Results | None:
+        try:
+            return await self._calls.watch(data, member, "leading", self._left(end), _parse)
+        except RequestRefused as error:
+            if error.reason != OTHER_RELEASE:
+                raise
+            return None
 
     async def pause(self, reason: object, end: float = math.inf) -> None:
         """Wait before the next attempt, and log why."""

@@ -118,6 +118,18 @@ class Members:
                 return chosen
         return usual
 
+    async def find_leading_release(self, besides: str, timeout: float) -> str:
+        """Return another member that this client reaches, and whose release leads; an empty string if there is none."""
+        # It has often just been restarted, so members that were silent count, too.
+        others = [each for each in dict.fromkeys([*self._order(), *self._silent]) if each != besides]
+        for url in others:
+            with suppress(PeerUnreachable, *MALFORMED):
+                release = (await self._status(url, min(_CHOICE_SECONDS, timeout / len(others))))["release"]
+                if release["number"] == release["leading"]:
+                    self._silent.pop(url, None)
+                    return url
+        return ""
+
     async def send(
         self,
         request: Request,

@@ -115,16 +115,16 @@ class ReadCalls:
         if is_first:
             await parts.live.catch_up()
         try:
-            digest, data = await self.next_encoded(query, self._types.query_key(query), known, is_remote=False)
+            digest, data = await self.next_encoded(query, self._types.query_key(query), known, needs_leading=False)
         except DomainError as error:  # it is in the form for clients, who may share the evaluation
             own = self._types.own_refusal(error)
             raise own from error.__cause__
         return digest, codec.decode(data)
 
-    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes, is_remote: bool) -> Deferred[LiveResult]:
+    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes, needs_leading: bool) -> Deferred[LiveResult]:
         """Wait until a query has another result in this node's own state; see :meth:`LiveQueries.wait`."""
         parts = self._running()
-        return parts.live.wait(key, self._types.method_of(query), partial(self._evaluate, query), known, is_remote)
+        return parts.live.wait(key, self._types.method_of(query), partial(self._evaluate, query), known, needs_leading)
 
     def _evaluate(self, query: Query[Any], reads: ReadSet) -> Deferred[bytes]:
         return self.ask(query, None, stale=False, forward=None, encoded=True, reads=reads, has_read_index=True)

@@ -175,21 +175,22 @@ class ServerInterface:
         """
         return self._reads.ask(query, timeout, stale, forward=None, encoded=True, has_read_index=True)
 
-    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes) -> Deferred[LiveResult]:
+    def next_encoded(self, query: Query[Any], key: Hashable, known: bytes, needs_leading: bool) -> Deferred[LiveResult]:
         """Wait until a client's query has a result in this node's own state whose digest is not ``known``.
 
         :param key: the ``query_key`` of the application's types.
+        :param needs_leading: whether the client has to move to another member as soon as another release leads.
 
         :meta private:
         """
-        return self._reads.next_encoded(query, key, known, is_remote=True)
+        return self._reads.next_encoded(query, key, known, needs_leading)
 
-    def check_live_queries(self) -> None:
+    def check_live_queries(self, needs_leading: bool) -> None:
         """Raise the error that sends a client to another member, unless this one serves live queries now.
 
         :meta private:
         """
-        self._runtime.running().live.check_release()
+        self._runtime.running().live.check_release(needs_leading)
 
     def convert(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
         """Call a function in a thread. It converts a call or a result of ``size`` bytes, and does not use the state.

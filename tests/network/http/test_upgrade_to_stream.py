@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from twisted.internet.address import IPv4Address
+from twisted.internet.defer import Deferred
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
@@ -15,7 +16,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from zlayer_consensus._http import LimitedSite
-from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped
+from zlayer_consensus.errors import ClusterMismatch, NodeRemoved, NodeStopped, PeerUnreachable
 from zlayer_consensus.network import StreamNetwork, encode_reply, encode_request, raft_service_resource, raft_site
 from zlayer_consensus.network._codec import decode_request
 from zlayer_consensus.network._http._headers import identity_headers
@@ -194,6 +195,24 @@ class ClientTests(LoopbackCase):
         await self.attempt()
         await self.call(REQUESTS["vote"])
         self.assertEqual(self.made, 3)
+
+    async def test_burst_of_queries_waits_for_one_stream_if_the_peer_has_accepted_another(self) -> None:
+        await self.call(REQUESTS["vote"])
+        await self.attempt()
+        for reply in [self.call(REQUESTS["query"]) for _ in range(40)]:
+            self.assertEqual(await reply, REPLIES["query"])
+        self.assertEqual(self.made, 3)
+
+    async def test_query_is_sent_alone_if_its_stream_is_refused_and_fails_in_time_if_that_hangs(self) -> None:
+        await self.call(REQUESTS["vote"])
+        await self.attempt()
+        opening: Deferred[object] = Deferred()
+        self.patch(self.network._pool, "_connect", lambda *_: opening)  # type: ignore[attr-defined]
+        hurried, patient = (self.network.call(self.address, ENVELOPE, REQUESTS["query"], each) for each in (1, 9))
+        self.clock.advance(1)
+        self.assertFalse(self.failureResultOf(hurried, PeerUnreachable).value.sent)
+        opening.errback(ConnectionError())
+        self.assertEqual(await patient, REPLIES["query"])
 
     async def test_peer_without_streams_is_logged_once(self) -> None:
         """Each lane tries to open its own stream, but one log line is enough."""

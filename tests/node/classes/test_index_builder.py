@@ -70,7 +70,7 @@ class IndexBuilderTests(ClassTestCase):
         self.propose(Plain.put([0, 399, 400], 1))  # one that it has indexed, one that it has not, and a new one
         self.assertRaises(TransferFailed, self.cluster.result, leader.transfer_leadership(2))
         self.failureResultOf(builder.serving.read_index(), zc.NotLeader)  # clients go elsewhere
-        self.assertRaises(zc.NotLeader, builder.serving.check_live_queries)
+        self.assertRaises(zc.NotLeader, builder.serving.check_live_queries, needs_leading=False)
         local = builder.query(Plain.keys(1), stale=True, timeout=30)
         self.cluster.run(1)
         self.assertNoResult(local)

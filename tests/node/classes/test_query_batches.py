@@ -138,10 +138,10 @@ class BatchTests(ClassTestCase):
 
     def test_live_queries_among_others_are_woken_by_a_write(self) -> None:
         others = self.ask(1)
-        first = self.node.serving.next_encoded(Table.count(0), "key", b"")
+        first = self.node.serving.next_encoded(Table.count(0), "key", b"", True)
         others += self.ask(2)
         digest, _ = self.cluster.result(first)
-        second = self.node.serving.next_encoded(Table.count(0), "key", digest)
+        second = self.node.serving.next_encoded(Table.count(0), "key", digest, True)
         self.propose(Table.insert())
         self.assertNotEqual(self.cluster.result(second)[0], digest)
         self.assertEqual(self.outcomes(others), [1, 2])

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, maybeDeferred
+from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import spend
@@ -12,7 +14,13 @@ from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from tests.kits.storage.executor import HeldExecutor
-from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, Overloaded
+from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, Overloaded, PeerUnreachable
+from zlayer_consensus.network import AbandonReply, AbandonRequest, QueryReply, QueryRequest
+from zlayer_consensus.node import ConversionStep
+from zlayer_consensus.node._members._peers import Peers
+from zlayer_consensus.node._reads import _forwarded_queries
+from zlayer_consensus.node._reads._forwarded_queries import ForwardedQueries
+from zlayer_consensus.raft import TOOLKIT_LEVEL
 
 
 class OtherEcho:
@@ -26,6 +34,17 @@ class SlowBalance:
     def balance(self, heirs: int = 1) -> int:
         spend(0.01)
         return 0
+
+
+class Faults:
+    @zc.query
+    def refuse(self, size: int) -> None:
+        raise zc.DomainError("refused", details={"data": bytes(size)})
+
+    @zc.query
+    def crawl(self, number: int) -> int:
+        spend(4)
+        return number
 
 
 class FieldsTests(DeployTestCase):
@@ -120,6 +139,116 @@ class FieldsTests(DeployTestCase):
         self.cluster.run(1)
         self.cluster.stop(3)
         self.failureResultOf(query, NodeStopped)
+
+
+class TrafficTestCase(DeployTestCase):
+    """Node 3 forwards its queries to node 2."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.install(3, Faults, probation=0)
+        self.cluster.run(2)
+        self.leader, self.old = self.deploy(2, "cents", Faults), self.nodes[3]
+        self.cluster.settle()
+        self.requests: Counter[type] = Counter()
+        self.open = self.most_open = 0
+        self.cluster.network.watch = self.count
+
+    def count(self, kind: str, _source: str, _target: str, message: object) -> None:
+        if kind == "request":
+            self.requests[type(message)] += 1
+        self.open += (kind == "request" and isinstance(message, QueryRequest)) - isinstance(message, QueryReply)
+        self.most_open = max(self.most_open, self.open)
+
+    def burst(self, count: int, size: int) -> None:
+        self.most_open = 0
+        queries = [self.old.query(Account.echo(b"x", size)).addCallback(len) for _ in range(count)]
+        self.assertEqual(self.cluster.result(gatherResults(queries)), [size] * count)
+
+
+class WindowTests(TrafficTestCase):
+    def test_many_small_queries_are_under_way_at_once_but_only_few_large_ones_that_follow(self) -> None:
+        for _ in range(2):
+            self.burst(300, 1)
+            self.assertEqual(self.most_open, 64)
+            self.burst(20, 4_000_000)
+            self.assertEqual(self.most_open, 8)
+        self.assertEqual(self.requests[QueryRequest], 640)
+
+    def test_results_that_wait_to_be_decoded_hold_further_queries_back(self) -> None:
+        _ = self.old.serving.convert(lambda: spend(1), 1, 5, ConversionStep(is_query=True))
+        queries = [self.old.query(Account.echo(b"x", 4_000_000)).addCallback(len) for _ in range(12)]
+        self.cluster.run(0.5)
+        self.assertEqual(self.requests[QueryRequest], 8)
+        self.cluster.result(gatherResults(queries))
+
+    def test_queries_are_sent_again_one_at_a_time_after_their_connection_was_closed(self) -> None:
+        self.patch(_forwarded_queries, "MAX_OUTCOME_BYTES", 1000)
+        call, failures = Peers.call, [PeerUnreachable("the leader", "reset", sent=True)] * 8
+
+        def reset(peers: Peers, peer: int, request: Any, *arguments: Any) -> Deferred[Any]:
+            is_lost = failures and isinstance(request, QueryRequest)
+            return (
+                deferLater(peers._clock.host, 0.01, fail, failures.pop())
+                if is_lost
+                else call(peers, peer, request, *arguments)
+            )
+
+        self.patch(Peers, "call", reset)
+        self.burst(20, 900)
+        self.assertEqual(self.most_open, 2)
+
+    def test_only_few_queries_are_under_way_if_each_takes_a_connection(self) -> None:
+        self.patch(Peers, "transport", lambda *_: "http")
+        self.burst(100, 1)
+        self.assertEqual(self.most_open, 8)
+
+    def test_result_or_refusal_above_the_limit_fails_once(self) -> None:
+        for query, what in ((Account.echo(b"x", 40_000_000), "result"), (Faults.refuse(40_000_000), "refusal")):
+            error = self.cluster.error(self.old.query(query), zc.ConversionError)
+            self.assertEqual((error.what, "at most 33,554,432" in str(error)), (what, True))
+        self.assertEqual(self.requests[QueryRequest], 2)
+
+
+class AbandonedQueryTests(TrafficTestCase):
+    def crawl(self, *numbers: int) -> list[Deferred[int]]:
+        queries = [self.old.query(Faults.crawl(each), timeout=60) for each in numbers]
+        self.cluster.run(0.1)
+        return queries
+
+    def cancel(self, queries: list[Deferred[int]]) -> None:
+        for each in queries:
+            each.cancel()
+            self.failureResultOf(each, CancelledError)
+        self.cluster.run(0.2)
+
+    def test_leader_ends_the_queries_whose_callers_have_left_and_no_others(self) -> None:
+        for _ in range(2):
+            *abandoned, wanted = self.crawl(1, 2, 3, 4)
+            self.cancel(abandoned)
+            self.assertEqual(self.open, 1)
+            self.assertEqual(self.cluster.result(wanted, 8), 4)
+        self.assertEqual((self.requests[QueryRequest], self.requests[AbandonRequest]), (8, 2))
+
+    def test_equal_query_of_another_caller_or_member_is_not_disturbed(self) -> None:
+        abandoned, wanted = self.crawl(1, 1)
+        self.cancel([abandoned])
+        self.assertEqual(self.cluster.result(wanted), 1)
+        [wanted] = self.crawl(2)
+        [(_, digest)] = parts(self.leader).queries._served.values()
+        parts(self.leader).queries.abandon(1, AbandonRequest(digest))
+        self.assertEqual((self.cluster.result(wanted), self.requests[QueryRequest]), (2, 3))
+
+    def test_request_to_end_a_query_is_repeated_if_it_has_overtaken_that(self) -> None:
+        abandon, early = ForwardedQueries.abandon, [AbandonReply()]
+        self.patch(ForwardedQueries, "abandon", lambda *given: early.pop() if early else abandon(*given))
+        self.cancel(self.crawl(1))
+        self.assertEqual(self.open, 0)
+
+    def test_leader_that_may_have_version_0_5_is_not_asked_to_end_a_query(self) -> None:
+        self.patch(_forwarded_queries, "ABANDONED_QUERIES_LEVEL", TOOLKIT_LEVEL + 1)
+        self.cancel(self.crawl(1))
+        self.assertEqual((self.open, self.requests[AbandonRequest]), (1, 0))
 
 
 class FloodTests(DeployTestCase):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -73,6 +72,8 @@ class _Conversion(Deferred[Any]):
 
 class _ConversionBacklog(Backlog[_Conversion]):
     _name = "conversions of calls"
+    batch_size = _BATCH_CALLS
+    """It is small after a batch that has run out of time, since only conversions in the backlog can be refused."""
 
     def _method_of(self, call: _Conversion) -> ConversionStep:
         return call.step
@@ -86,10 +87,22 @@ class _ConversionBacklog(Backlog[_Conversion]):
     def _may_refuse(self, call: _Conversion) -> bool:
         return True
 
-    def measure(self, done: list[_Conversion]) -> None:
-        """Note the time of the conversions of one batch."""
+    def take_batch(self) -> list[_Conversion]:
+        """Remove and return the conversions of the next batch."""
+        batch: list[_Conversion] = []
+        while self.queue and len(batch) < self.batch_size:
+            if not (conversion := self.queue.popleft()).called:
+                batch.append(conversion)
+        return batch
+
+    def batch_ended(self, done: list[_Conversion], rest: list[_Conversion], extra_seconds: float) -> None:
+        """Put the rest of a batch back, and note the time of the others, which share ``extra_seconds``."""
+        self.queue.extendleft(reversed(rest))
+        self.batch_size = len(done) + 1 if rest else _BATCH_CALLS
         for step in {each.step for each in done}:
-            self.measured(step, fmean([each.seconds for each in done if each.step == step]), self._clock.seconds())
+            seconds = fmean([each.seconds for each in done if each.step == step]) + extra_seconds / len(done)
+            self.measured(step, seconds, self._clock.seconds())
+        self.check()
 
 
 def _problem_of(step: ConversionStep) -> ProblemKind:
@@ -105,11 +118,11 @@ class LargeCalls(Part):
         self._runner = Runner(node, "large calls")
         self._timer = Timer(node.clock, self._next)
         self._running: list[_Conversion] = []
-        self._backlog = _ConversionBacklog(node, lambda: self._running)
+        self._first, self._later = (_ConversionBacklog(node, lambda: self._running) for _ in range(2))
+        self._later_seconds = 0.0
+        """What later steps have taken while first ones were waiting. It counts towards the cost of those."""
         self._bytes = 0
         """The size of the conversions that have not ended."""
-        self._batch_size = _BATCH_CALLS
-        """It is small after a batch that has run out of time, since only conversions in the backlog can be refused."""
 
     def run(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
         """Call a function that converts so many bytes. It fails with ``Overloaded`` if it would be late.
@@ -121,10 +134,11 @@ class LargeCalls(Part):
             raise Overloaded("bytes of large calls", _MAX_BYTES)
         conversion = _Conversion(function, size, step, timeout, self._clock.seconds())
         self._deadlines.add(conversion, in_order=False)
-        insort(self._backlog.queue, conversion, key=lambda each: not each.step.is_later)
+        backlog = self._later if step.is_later else self._first
+        backlog.queue.append(conversion)
         self._bytes += size
         _ = conversion.addBoth(self._release, conversion)
-        self._backlog.check()
+        backlog.check()
         self._next()
         return conversion
 
@@ -139,11 +153,7 @@ class LargeCalls(Part):
             return
         if self._running:
             return
-        queue, taken = self._backlog.queue, list[_Conversion]()
-        while queue and len(taken) < self._batch_size:
-            if not (conversion := queue.popleft()).called:
-                taken.append(conversion)
-        self._running = taken
+        self._running = taken = self._later.take_batch() or self._first.take_batch()
         if taken and self._runner.hanging_methods():  # each further one would take another thread
             self._ended([Failure(Overloaded("conversions that hang", 1))] * len(taken))
         elif taken:
@@ -178,10 +188,13 @@ class LargeCalls(Part):
         """Pass on the outcomes of the first conversions of the batch, and put the others back."""
         batch, self._running = self._running, []
         done, rest = batch[: len(outcomes)], batch[len(outcomes) :]
-        self._backlog.queue.extendleft(reversed(rest))
-        self._batch_size = len(done) + 1 if rest else _BATCH_CALLS
-        self._backlog.measure(done)
-        self._backlog.check()
+        if batch[0].step.is_later:
+            self._later.batch_ended(done, rest, 0.0)
+            self._later_seconds += sum(each.seconds for each in done) if self._first.queue else 0.0
+            self._first.check()
+        else:
+            self._first.batch_ended(done, rest, self._later_seconds)
+            self._later_seconds = 0.0
         self._timer.start(0)
         for conversion, outcome in zip(done, outcomes, strict=False):
             if not conversion.called:
@@ -191,5 +204,6 @@ class LargeCalls(Part):
     def stop(self) -> None:
         """Fail all conversions with ``NodeStopped``."""
         self._runner.stop()
-        waiting, self._running, self._backlog.queue = [*self._running, *self._backlog.queue], [], deque()
+        waiting = [*self._running, *self._later.queue, *self._first.queue]
+        self._running, self._later.queue, self._first.queue = [], deque(), deque()
         end_all(waiting, Failure(NodeStopped(self._lifecycle.cause)))

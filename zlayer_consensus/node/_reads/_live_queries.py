@@ -80,7 +80,7 @@ class _Waiter(Deferred[LiveResult]):
     query: _Query
     evaluate: Evaluate
     known: bytes
-    is_remote: bool
+    needs_leading: bool
 
 
 class LiveQueries(Part):
@@ -137,25 +137,27 @@ class LiveQueries(Part):
                 return
             await self._lifecycle.sleep(_AGAIN_SECONDS)
 
-    def check_release(self) -> None:
-        """Refuse a client, unless this member's code runs the commands. Other code may read what is no longer written.
+    def check_release(self, needs_leading: bool) -> None:
+        """Refuse a client, unless this member answers queries now.
 
-        :raises MemberUnfit, NotLeader: if so.
+        :param needs_leading: whether the member's code also has to be the one that runs the commands.
+        :raises MemberUnfit, NotLeader: to refuse it.
         """
-        if self._state.why_unreadable or not (self._release.may_read() and self._release.is_leading):
+        release = self._release
+        if self._state.why_unreadable or not release.may_answer_current() or (needs_leading and not release.is_leading):
             raise self._not_leader()
 
     def wait(
-        self, key: Hashable, method: str, evaluate: Evaluate, known: bytes, is_remote: bool = False
+        self, key: Hashable, method: str, evaluate: Evaluate, known: bytes, needs_leading: bool = False
     ) -> Deferred[LiveResult]:
         """Wait for a result whose digest is not ``known``, or an error, in the present state or a later one.
 
         :param key: is equal for equal queries.
         :param evaluate: records what the query reads, and fires with its encoded result.
-        :param is_remote: whether the wait ends as soon as :meth:`check_release` would refuse it.
+        :param needs_leading: whether the wait ends with ``NotLeader`` as soon as another release leads.
         """
-        if is_remote:
-            self.check_release()
+        if needs_leading:
+            self.check_release(needs_leading=True)
         if not self._queries:
             self._knows_parts = self._processor.report_writes(self._written)
             self._sweeper.start(_IDLE_SECONDS)
@@ -166,7 +168,7 @@ class LiveQueries(Part):
         if query.is_current and query.digest != known and query.data is not None and self._state.readable:
             return succeed(LiveResult(query.digest, query.data))
         waiter = _Waiter(self._cancel)
-        waiter.query, waiter.evaluate, waiter.known, waiter.is_remote = query, evaluate, known, is_remote
+        waiter.query, waiter.evaluate, waiter.known, waiter.needs_leading = query, evaluate, known, needs_leading
         query.waiters[waiter] = None
         self.count += 1
         self._counts.waits(method, 1)
@@ -314,7 +316,7 @@ class LiveQueries(Part):
                 self._start()
 
     async def _redirect_clients(self, query: _Query) -> None:
-        await self._deliver([each for each in query.waiters if each.is_remote], Failure(self._not_leader()))
+        await self._deliver([each for each in query.waiters if each.needs_leading], Failure(self._not_leader()))
 
     async def _evaluate(self, query: _Query) -> tuple[list[_Waiter], LiveResult | Failure | None]:
         """Return whom the outcome is for, and that. Who comes during an evaluation may need a later state."""

@@ -131,27 +131,33 @@ class ApplicationCalls:
             _ = converting.addCallback(self._types.kept_encoded, data)
         return converting.addCallback(lambda query: self._node.serving.query_encoded(query, self.left(end), stale))
 
-    def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> Deferred[LiveResult]:
+    def next_result(
+        self, client: Principal, data: bytes, known: bytes, reserve: Reserve, needs_leading: bool
+    ) -> Deferred[LiveResult]:
         """Wait until an encoded query has a result in this node's state whose digest is not ``known``.
 
         :param reserve: gets the bytes of memory that the query takes meanwhile, and may refuse them.
+        :param needs_leading: whether the wait ends with ``NotLeader`` as soon as another release leads.
         """
 
         def wait(converted: tuple[Any, Hashable, int]) -> Deferred[LiveResult]:
             query, key, size = converted
             reserve(size)
-            return self._node.serving.next_encoded(query, key, known)
+            return self._node.serving.next_encoded(query, key, known, needs_leading)
 
-        return self._live_query(client, data).addCallback(wait)
+        need(client, Right.READ, "send queries")
+        self._node.serving.check_live_queries(needs_leading)
+        decoding = self._live_query(data)
+        if not needs_leading:  # otherwise a call that is unknown here is unknown to the leader, too
+            _ = decoding.addErrback(self._redirect, data, is_query=True)
+        return decoding.addCallback(wait)
 
-    def _live_query(self, client: Principal, data: bytes) -> Deferred[tuple[Any, Hashable, int]]:
+    def _live_query(self, data: bytes) -> Deferred[tuple[Any, Hashable, int]]:
         def convert() -> tuple[Any, Hashable, int]:
             query = self._decode(self._types.client_query_codec, data, "query")
             size = size_of(query.passed if self._types.is_class else query, _MAX_MEASURED_BYTES)
             return query, self._types.query_key(query), size
 
-        need(client, Right.READ, "send queries")
-        self._node.serving.check_live_queries()  # so a call that is unknown here is unknown to the leader, too
         return self._convert(convert, data, MAX_TIMEOUT, True, False) if self._is_slow(data) else execute(convert)
 
     def left(self, end: float) -> float:

@@ -94,10 +94,12 @@ class JsonCalls:
         result = await self._calls.query(client, data, timeout=self._calls.left(end), stale=stale, was_json=True)
         return await as_json(result, self._calls.left(end))
 
-    async def next_result(self, client: Principal, data: bytes, known: bytes, reserve: Reserve) -> LiveResult:
+    async def next_result(
+        self, client: Principal, data: bytes, known: bytes, reserve: Reserve, needs_leading: bool
+    ) -> LiveResult:
         """See :meth:`ApplicationCalls.next_result`."""
         data, as_json = await self._convert(client, data, self._timeout, is_query=True)
-        digest, result = await self._calls.next_result(client, data, known, reserve)
+        digest, result = await self._calls.next_result(client, data, known, reserve, needs_leading)
         return LiveResult(digest, await as_json(result, self._timeout))
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> _Converted:

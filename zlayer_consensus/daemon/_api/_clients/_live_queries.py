@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable
+from functools import partial
 from hashlib import sha256
 from secrets import token_bytes
 from typing import Any, Final, TypeAlias
@@ -17,7 +18,7 @@ from twisted.python.failure import Failure
 
 from ...._access.admission import Admission, RequestKind, in_turns
 from ...._access.rights import Principal, Right
-from ...._encoding.calls import MAX_REPLY_BYTES, RESULT, WAIT_SECONDS
+from ...._encoding.calls import MAX_REPLY_BYTES, OTHER_RELEASE, RELEASE_HEADER, RESULT, WAIT_SECONDS
 from ...._encoding.live_queries import RANDOM_NUMBERS, Wait, WaitReply, decode_changes, encode_results
 from ...._http import HttpRequest
 from ...._read_sets import LiveResult
@@ -37,6 +38,7 @@ _REPLY_BYTES: Final = 256 << 10
 _OVERHEAD_BYTES: Final = 128
 _KEPT_SECONDS: Final = 20.0
 """For so long, a set is kept without a call."""
+_RELEASE_HEADER: Final = RELEASE_HEADER.lower().encode()
 
 _EncodeError: TypeAlias = Callable[[Any], tuple[int, bytes]]
 
@@ -53,6 +55,8 @@ class _Set:
         self.collected = 0
         self.is_single = False
         """Whether it is that of a thread, and ends with its wait."""
+        self.needs_leading = True
+        """Whether its latest call has asked for the leading release."""
         self.has_call = False
         self.is_open = True
         """False once it is dropped. A later set may have the same id."""
@@ -94,7 +98,7 @@ class LiveQueryCalls:
             given, collected, added, cancelled = decode_changes(data)
         except ValueError as error:
             raise RequestRefused("invalid_calls", f"the data is not a change of live queries: {error}") from None
-        self._node.serving.check_live_queries()
+        needs_leading = self._check_release(request.head.header(_RELEASE_HEADER))
         own = self._sets.get(given)
         if not given:
             set_id = sha256(data).digest()[:16] if added and added[0].number >= RANDOM_NUMBERS else token_bytes(16)
@@ -106,7 +110,7 @@ class LiveQueryCalls:
             return encode_results(b"", [])
         own.expiry.reset(_KEPT_SECONDS)
         own.is_single |= not given and collected is not None
-        own.has_call = True
+        own.has_call, own.needs_leading = True, needs_leading
         is_kept = collected is None  # a poll that fails may have lost its client
         try:
             for number in filter(own.waits.__contains__, cancelled):
@@ -125,6 +129,20 @@ class LiveQueryCalls:
             own.has_call = False
             if not is_kept:
                 self._drop(own)
+
+    def _check_release(self, wanted: bytes | None) -> bool:
+        """Refuse a call that this member's release may not serve; return whether it needs the leading one.
+
+        A client that names no release cannot accept another one, so it is sent to the leader.
+        """
+        self._node.serving.check_live_queries(needs_leading=wanted is None)
+        if wanted == b"any":
+            return False
+        try:
+            self._node.serving.check_live_queries(needs_leading=True)
+        except NotLeader:
+            raise RequestRefused(OTHER_RELEASE, "this member's release is not the one that leads") from None
+        return True
 
     def _create(self, set_id: bytes, request: HttpRequest) -> _Set:
         self._take(request.client, 1)
@@ -163,7 +181,9 @@ class LiveQueryCalls:
         except Overloaded as error:
             self._put(own, WaitReply(wait.number, *encode(error), b""))
             return
-        waiting = own.waits[wait.number] = maybeDeferred(handler.next_result, client, wait.query, wait.known, reserve)
+        start = partial(handler.next_result, client, wait.query, wait.known, reserve, own.needs_leading)
+        waiting: Deferred[Any] = maybeDeferred(start)
+        own.waits[wait.number] = waiting
         _ = waiting.addBoth(ended)
 
     def _ended(self, outcome: LiveResult | Failure, own: _Set, number: int, encode: _EncodeError) -> None:
@@ -178,8 +198,8 @@ class LiveQueryCalls:
         else:
             self._put(own, WaitReply(number, RESULT, outcome.data, outcome.digest))
             return
-        if isinstance(error, NotLeader | MemberUnfit | NodeStopped):  # all its waits have to go to another member
-            self._drop(own)
+        if isinstance(error, MemberUnfit | NodeStopped) or (isinstance(error, NotLeader) and own.needs_leading):
+            self._drop(own)  # all its waits have to go to another member
         elif not isinstance(error, CancelledError):
             self._put(own, WaitReply(number, *encode(error), b""))
 
