@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import subprocess
+import time
+from collections import Counter as Tally
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -11,8 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from treq.client import HTTPClient
 from twisted.internet import reactor as _reactor
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.ssl import Certificate
 from twisted.internet.task import deferLater
+from twisted.web.client import Agent, BrowserLikePolicyForHTTPS
+from twisted.web.http_headers import Headers
 
 import zlayer_consensus as zc
 from tests import DOCS
@@ -40,6 +47,21 @@ class Counter(zc.Replicated):
     def plus(self, number: int) -> int:
         return self.value + number
 
+    @zc.command
+    def add_slowly(self) -> None:
+        time.sleep(0.05)
+        self.value += 1
+
+
+@dataclass
+class Later(Counter, name="Counter"):
+    note: str = ""
+
+
+@dataclass
+class Migrated(Later, name="Counter"):
+    migrations = {"thousands": lambda data: data.update(value=1000 * data["value"])}
+
 
 @pytest.mark.slow
 class ProxyTests(ProcessesTestCase):
@@ -57,12 +79,12 @@ class ProxyTests(ProcessesTestCase):
                 file.write("[tls.client]\n" + "".join(files))
             self.cluster.restart(node_id)
 
-    def start_proxy(self, name: str, *command: object) -> str:
-        """Start a proxy with the file of the documentation, and return its address."""
+    def start_proxy(self, name: str, *command: object, only: int = 0) -> str:
+        """Start a proxy with the file of the documentation, for all nodes or only one; return its address."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
         text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address)
-        for node_id, node in self.cluster.nodes.items():
-            text = text.replace(f"10.0.0.{node_id}:8001", node.client_address)
+        for node_id in self.cluster.nodes:
+            text = text.replace(f"10.0.0.{node_id}:8001", self.cluster.nodes[only or node_id].client_address)
         for folder in ("/etc/nginx/zconsensus", "/etc/zconsensus"):
             text = text.replace(folder, str(self.files))
         (self.directory / name).write_text(text)
@@ -71,12 +93,15 @@ class ProxyTests(ProcessesTestCase):
         self.addCleanup(process.kill)
         return address
 
+    def start_nginx(self, only: int = 0) -> str:
+        (self.directory / "main.conf").write_text(NGINX_MAIN)
+        return self.start_proxy("nginx.conf", NGINX, "-p", self.directory, "-c", "main.conf", "-e", "stderr", only=only)
+
     def clients(self, make: Callable[..., Any]) -> dict[bytes, Any]:
         """Start both proxies, and return for each a client that knows nothing else."""
-        (self.directory / "main.conf").write_text(NGINX_MAIN)
         addresses = {
             b"haproxy": self.start_proxy("haproxy.cfg", HAPROXY, "-db", "-f", "haproxy.cfg"),
-            b"nginx": self.start_proxy("nginx.conf", NGINX, "-p", self.directory, "-c", "main.conf", "-e", "stderr"),
+            b"nginx": self.start_nginx(),
         }
         tls, clients = ClientTls(str(self.files / "authority.pem")), {}
         for name, address in addresses.items():
@@ -92,6 +117,60 @@ class ProxyTests(ProcessesTestCase):
             for value in range(first, first + 3):
                 self.assertEqual([await anext(each) for each in watches], [value, value + 1, value + 2])
                 await client.propose(Counter.add())
+
+    async def pinned_client(self) -> tuple[ApplicationClient[Counter], str, int]:
+        """Return a client that nginx passes to a follower, the address of nginx, and the id of the leader."""
+        self.start_nodes(f"{__name__}:Counter")
+        tls, addresses = ClientTls(str(self.files / "authority.pem")), self.cluster.nodes.values()
+        direct = ApplicationClient(reactor, Counter, [each.client_address for each in addresses], tls=tls, token=TOKEN)
+        self.addCleanup(direct.close)
+        await direct.propose(Counter.add(), timeout=WAIT_TIMEOUT)
+        leader = await direct.wait_for_leader(timeout=WAIT_TIMEOUT)
+        address = self.start_nginx(only=leader % 3 + 1)
+        client = ApplicationClient(reactor, Counter, [address], discover=False, tls=tls, token=TOKEN)
+        self.addCleanup(client.close)
+        self.assertEqual(await client.query(Counter.plus(0), timeout=WAIT_TIMEOUT), 1)
+        return client, address, leader
+
+    async def test_client_that_is_pinned_to_a_member_gets_live_results_while_other_releases_lead(self) -> None:
+        client, _, leader = await self.pinned_client()
+        watch, config = (
+            client.watch(Counter.plus(0), timeout=WAIT_TIMEOUT),
+            Path(self.cluster.nodes[leader].directory, "node.toml"),
+        )
+        self.assertEqual(await anext(watch), 1)
+        text = config.read_text()
+        for number, (release, value) in enumerate((("Later", 2), ("Migrated", 2001)), 2):
+            self.cluster.kill(leader)
+            config.write_text(text.replace(":Counter", f":{release}"))
+            self.cluster.restart(leader)
+            while (own := (await client.status()).release) is None or own.leading < number:
+                await deferLater(reactor, 0.1)
+            await client.propose(Counter.add(), timeout=WAIT_TIMEOUT)
+            self.assertEqual(await client.wait_until(Counter.plus(0), timeout=10), value)
+            while await anext(watch) != value:
+                pass
+
+    async def test_commands_at_a_follower_have_definite_outcomes_if_their_timeouts_alternate_in_a_flood(self) -> None:
+        client, address, _ = await self.pinned_client()
+        trust = Certificate.loadPEM((self.files / "authority.pem").read_bytes())
+        http = HTTPClient(Agent(reactor, BrowserLikePolicyForHTTPS(trust)))
+        headers = Headers({"Authorization": [f"Bearer {TOKEN}"], "Content-Type": ["application/json"]})
+
+        async def call(timeout: int) -> str:
+            url = f"https://{address}/v1/calls/add_slowly?timeout={timeout}"
+            response = await http.post(url, data=b"{}", headers=headers)
+            return str((await response.json()).get("code", "ok"))
+
+        calls: list[Deferred[str]] = []
+        for _ in range(3):
+            calls += [Deferred.fromCoroutine(call(timeout)) for timeout in [2, 60] * 30]
+            await deferLater(reactor, 1)
+        outcomes = Tally(await gatherResults(calls))
+        unknown = outcomes["outcome_unknown"]
+        self.assertLessEqual(unknown, 3, outcomes)  # on a busy machine, a command can start just before its timeout
+        self.assertGreater(outcomes["overloaded"], 20, outcomes)
+        self.assertIn(await client.query(Counter.plus(-1)) - outcomes["ok"], range(unknown + 1))
 
     async def test_writes_scans_and_backups_succeed_through_proxies_and_writes_survive_leader_failure(self) -> None:
         self.start_nodes()

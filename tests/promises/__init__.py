@@ -5,7 +5,7 @@ through simulated minutes of deploys, restarts, bursts and floods, with the defa
 
 * ``_application`` is a bank with timers, tasks, a schedule, an index and migrations, on fields and on SQLite.
 * ``_cluster`` runs its members and clients in simulated time, and ``_history`` is what they have observed.
-* ``_traffic`` is what callers do, and ``_operations`` what happens to the members.
+* ``_traffic`` is what callers do, also through ``_json_client``, and ``_operations`` what happens to the members.
 * ``_plan`` draws a subset of both from a seed (swarm testing), runs it, and reduces it if it fails.
 * ``_checks`` states the promises, by number, in the docstrings of the functions that check them.
 

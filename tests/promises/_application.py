@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Annotated, Any, ClassVar, Final, NamedTuple
+
+from pydantic import AfterValidator, BaseModel
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import spend
@@ -48,6 +50,19 @@ def _start(release: Release, method: str, id: int, seconds: float) -> None:
         raise NewBug(f"release {release.number} is broken")
 
 
+def _validate(seconds: float) -> float:
+    if seconds:
+        spend(seconds)
+    return seconds
+
+
+class Form(BaseModel):
+    """In JSON, its validator takes ``seconds``. Callers always set those, even to the default, and never the note."""
+
+    seconds: Annotated[float, AfterValidator(_validate)] = 0.0
+    note: str = ""
+
+
 class Bank(zc.Replicated):
     """Every call takes ``seconds``. A timer or a task makes a second payment, with the negated id of its command."""
 
@@ -62,6 +77,12 @@ class Bank(zc.Replicated):
     def balance(self, id: int, account: int, seconds: float) -> int:
         _start(self.RELEASE, "balance", id, seconds)
         return self.read(account)
+
+    @zc.command
+    def submit(self, id: int, account: int, seconds: float, form: Form) -> int:
+        _start(self.RELEASE, "submit", id, seconds - form.seconds)
+        assert form.model_fields_set == {"seconds"}
+        return self.pay(id, account)
 
     @zc.command
     def split(self, id: int, account: int, seconds: float, parts: int) -> int:

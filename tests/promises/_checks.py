@@ -9,10 +9,8 @@ from itertools import pairwise
 from math import ceil, inf
 from typing import Final
 
-from zlayer_consensus._callers.waiting import reply_margin
-
 from ._application import SCHEDULE_SECONDS, Release
-from ._history import CLIENT, QUERIES, Call, History, Period, Probation, Run, Violation, caller_name
+from ._history import QUERIES, Call, History, Period, Probation, Run, Violation, caller_name, is_client, member_of
 
 QUIET_SECONDS: Final = 62.0
 """A minute, and the time that a member takes to look at its problems again."""
@@ -23,6 +21,8 @@ _CRASHES: Final = ("crash", "power loss")
 _SLOW_SECONDS: Final = 0.5
 _COMMIT_SECONDS: Final = 0.1
 """A batch, a round trip and a reply, with the longest delay of any plan."""
+_REPLY_SECONDS, _REPLY_SHARE = 0.3, 0.2
+"""The lesser of these, the latter of the timeout, is reserved for each reply from one process to another."""
 _MAILS_AT_ONCE: Final = 4
 """The default ``concurrency`` of a task."""
 _AFTERMATH: Final = 1.0
@@ -49,13 +49,15 @@ def _meets(periods: Iterable[Period], start: float, end: float) -> bool:
 
 
 def _is_excused(history: History, at: int, start: float, end: float) -> bool:
-    """Return whether the leader was being replaced, or a member that the caller may have used was paused."""
-    pauses = (each for each in history.outages if each.kind == "pause" and at in (CLIENT, each.at))
-    return _meets(history.replacements, start, end) or _meets(pauses, start, end)
+    """Return whether the leader was being replaced, or a member of the caller was paused, or its only one down."""
+    only = member_of(at)
+    pauses = [each for each in history.outages if each.kind == "pause" and only in (0, each.at)]
+    downs = [each for each in history.outages if is_client(at) and each.at == only and each.kind != "transfer"]
+    return _meets(history.replacements + pauses + downs, start, end)
 
 
 def _subject(call: Call) -> str:
-    return f"a {'query' if call.method in QUERIES else 'command'} of a {'client' if call.at == CLIENT else 'member'}"
+    return f"a {'query' if call.method in QUERIES else 'command'} of a {'client' if is_client(call.at) else 'member'}"
 
 
 class _Balances:
@@ -113,7 +115,7 @@ def _effects(history: History) -> Iterator[Violation]:
         if balance != len(ids):
             yield Violation(2, "a balance is wrong", history.end, f"{balance} for {len(ids)} payments to {account}")
         calls = [history.calls[id - 1] for id in ids if id > 0]
-        for at in {each.at for each in calls} - {CLIENT}:
+        for at in {each.at for each in calls if not is_client(each.at)}:
             for earlier, later in pairwise(each for each in calls if each.at == at and each.outcome != "lost"):
                 if later.id < earlier.id:
                     yield Violation(2, "a member's command overtakes an earlier one", earlier.ended, str(earlier))
@@ -194,7 +196,7 @@ def _bad_release(history: History, release: Release, probation: Probation) -> It
 
 def _is_refused(call: Call) -> bool:
     """A member gives ``OutOfOrder`` if its repetition of a call has a reply before the leader's refusal arrives."""
-    return call.outcome in _REFUSALS or (call.outcome == "OutOfOrder" and call.at != CLIENT)
+    return call.outcome in _REFUSALS or (call.outcome == "OutOfOrder" and not is_client(call.at))
 
 
 def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
@@ -212,7 +214,7 @@ def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
 
 def _is_near_miss(run: Run, call: Call) -> bool:
     """Return whether a call has run just before its end. For another caller, the leader reserves time for the reply."""
-    reserved = 0 if run.at == call.at else reply_margin(call.timeout)
+    reserved = 0 if run.at == call.at else min(_REPLY_SECONDS, _REPLY_SHARE * call.timeout)
     return 0 < call.ended - run.time < call.seconds + _COMMIT_SECONDS + reserved
 
 
@@ -251,23 +253,41 @@ def _replacements(history: History) -> Iterator[Violation]:
 
 
 def _floods(history: History) -> Iterator[Violation]:
-    """5: Above the capacity, calls go on at half of it or more, counted from a flood's first timeout on."""
-    work = defaultdict[int, float](float)
+    """5: Above the capacity, calls go on at half of it or more, counted from a flood's first timeout on.
+
+    Neither commands nor queries starve: each kind gets a quarter of the capacity, or half of what it asks for.
+    """
+    done, asked = (defaultdict[tuple[bool, int], list[float]](list) for _ in range(2))
     for id, time in {each.id: each.time for each in history.runs if each.id > 0}.items():
         if (call := history.calls[id - 1]).outcome in (*_ANSWERS, "lost") or _slow(call):
-            work[int(time)] += call.cost
+            done[call.method in QUERIES, int(time)].append(call.cost)
+    for call in history.calls if history.floods else ():
+        if call.outcome in _ANSWERS or not (
+            call.outcome == "lost" or _is_excused(history, call.at, call.started, call.ended)
+        ):
+            asked[call.method in QUERIES, int(call.started)].append(call.cost)
     for first, *_, last in (each for each in history.floods if len(each) > 1):
         seconds = range(int(first.started + first.timeout) + 1, int(last.started))
         counted = [each for each in seconds if not _is_excused(history, first.at, each, each + 1)]
-        if len(counted) >= 8 and (share := sum(work[each] for each in counted) / len(counted)) < 0.5:
+        if len(counted) < 8:
+            continue
+        shares = {kind: sum(sum(done[kind, each]) for each in counted) / len(counted) for kind in (False, True)}
+        if (share := sum(shares.values())) < 0.5:
             kind = f"a flood collapses for {_subject(first)}"
             yield Violation(5, kind, last.started, f"{share:.0%} of the capacity, from {first}")
+        for is_query, share in shares.items():
+            costs = [cost for each in counted for cost in asked[is_query, each]]
+            if len(costs) >= len(counted) and share < min(0.25, sum(costs) / len(counted) / 2):
+                kind = f"{'queries' if is_query else 'commands'} starve in a flood"
+                yield Violation(5, kind, last.started, f"{share:.1%} of the capacity, in the flood from {first}")
 
 
 def _timers_and_tasks(history: History) -> Iterator[Violation]:
     """6: A due timer or task starts within 15 s of the last change of the leader, and the pause of a repetition.
 
     For a task that waits for its method's ``concurrency``, that time counts from the start of the one that it follows.
+
+    8: If a task has waited for half a minute, the status shows that.
     """
     starts = defaultdict[tuple[str, int], list[float]](list)
     for run in history.runs:
@@ -277,6 +297,9 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
         changes = sorted(each.end for each in history.replacements if due < each.end < start)
         if (wait := max(later - earlier for earlier, later in pairwise([due, *changes, start]))) > 15 + pause:
             yield Violation(6, f"{what} is late", start, f"by {wait:.0f} s; it was due at {due:.2f}")
+        shown = (due < time <= start and "tasks_late" in kinds for time, kinds in history.problems)
+        if what.startswith("a task") and wait > 30 + pause and not any(shown):
+            yield Violation(8, "the status shows no late task", start, f"it was due at {due:.2f}")
 
     def held_until(mail: Call, start: float) -> float:
         """Return the start of the mail whose place this one gets. Those that were ordered later excuse nothing."""
@@ -295,7 +318,7 @@ def _timers_and_tasks(history: History) -> Iterator[Violation]:
                 yield Violation(6, "a timer is early", credited, str(call))
             continue
         due = call.ended
-        for attempt, start in enumerate(starts["task", -call.id]):
+        for attempt, start in enumerate(starts["task", -call.id] or [history.end]):
             faults = [each for each in history.outages if each.kind in _CRASHES and each.overlaps(call.started, start)]
             is_suspected = attempt > 1 and len(faults) > 1
             if kind == "mail":

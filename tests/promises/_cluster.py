@@ -198,12 +198,14 @@ class Cluster:
 
     # Clients
 
-    def client(self) -> ApplicationClient[Any, Any]:
+    def client(self, member: int = 0) -> ApplicationClient[Any, Any]:
+        """Return a client of all members, or of only one."""
         pool = HTTPConnectionPool(self.clock)
         pool.retryAutomatically = False
-        addresses = [_member(each).client_address for each in self.random.sample(self.voters, len(self.voters))]
+        members = [member] if member else self.random.sample(self.voters, len(self.voters))
+        addresses = [_member(each).client_address for each in members]
         agent, application = Agent.usingEndpointFactory(self.clock, self, pool), bank(Release(), self.setup.is_database)
-        return ApplicationClient(self.clock, application, addresses, clock=self.clock, agent=agent)
+        return ApplicationClient(self.clock, application, addresses, discover=not member, clock=self.clock, agent=agent)
 
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
         return Endpoint(lambda factory: self._connect(self.processes[int(uri.host.removeprefix(b"node"))], factory))

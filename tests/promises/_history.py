@@ -9,8 +9,8 @@ import attrs
 
 from ._application import Release
 
-CLIENT: Final = 0
-"""Stands for a remote client where a member's id is expected."""
+CLIENT, JSON_CLIENT = 0, -1
+"""They stand for remote clients where a member's id is expected. So do the results of :func:`pinned_to`."""
 QUERIES: Final = ("balance", "share")
 
 
@@ -18,7 +18,7 @@ QUERIES: Final = ("balance", "share")
 class Call:
     """A command or a query.
 
-    :param at: the member whose program has made it.
+    :param at: the member whose program has made it, or a client.
     :param cost: for how many seconds it keeps a member from running other calls.
     :param extra: the arguments after ``seconds``.
     :param outcome: ``ok``, or the name of the error or of the bug; ``lost`` for any error in a process that is ending.
@@ -127,5 +127,21 @@ class History:
     end: float = 0.0
 
 
+def pinned_to(member: int) -> int:
+    """Return what stands for a client that can reach only one member."""
+    return JSON_CLIENT - member
+
+
+def is_client(at: int) -> bool:
+    return at <= CLIENT
+
+
+def member_of(at: int) -> int:
+    """Return the member without which a caller can do nothing; 0 if it can use any."""
+    return max(at, JSON_CLIENT - at, 0)
+
+
 def caller_name(at: int) -> str:
-    return "a client" if at == CLIENT else f"node {at}"
+    if not is_client(at):
+        return f"node {at}"
+    return {CLIENT: "a client", JSON_CLIENT: "a client in JSON"}.get(at, f"a client of node {member_of(at)}")

@@ -21,7 +21,7 @@ from ._traffic import BadInput, Bursts, Caller, Flood, LiveQueries, Orders, Slow
 
 _BACKGROUND: Final = (Steady, LiveQueries)
 """These go on until all other activities of their episode have ended."""
-_OCCASIONAL: Final = (Bursts, Bursts, Flood, SlowCalls, BadInput, Orders, Orders, Transfer, Fault)
+_OCCASIONAL: Final = (Bursts, Bursts, Flood, Flood, SlowCalls, BadInput, Orders, Orders, Transfer, Fault)
 _DRAIN_SECONDS, _LONGEST_SECONDS = 600.0, 15_000.0
 _SHOWN_EVENTS: Final = 25
 

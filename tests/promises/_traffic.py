@@ -14,11 +14,12 @@ from twisted.python.failure import Failure
 import zlayer_consensus as zc
 from zlayer_consensus.errors import CallFailed, ConsensusError, IndeterminateError
 
-from ._application import ACCOUNTS, CLOSED_ACCOUNT, Bank
+from ._application import ACCOUNTS, CLOSED_ACCOUNT, Bank, Form
 from ._cluster import Cluster
-from ._history import CLIENT, QUERIES, Call, LiveQuery, Period
+from ._history import CLIENT, JSON_CLIENT, QUERIES, Call, LiveQuery, Period, is_client, member_of, pinned_to
+from ._json_client import JsonClient
 
-ROUTES: Final = ("leader", "follower", "client")
+ROUTES: Final = ("leader", "follower", "client", "pinned client", "client in JSON")
 _MOST_CALLS: Final = 3000
 """Bounds a flood and a loop of bursts, and with them the real time of a run."""
 _QUERY_THREADS, _BATCH_SECONDS = 4, 0.025
@@ -51,18 +52,27 @@ class Caller:
 
     def __init__(self, cluster: Cluster, random: Random, is_wanted: Callable[[], bool]) -> None:
         self.cluster, self.random, self.is_wanted = cluster, random, is_wanted
-        self._client = cluster.client()
+        self._clients: dict[int, Any] = {}
 
     def choose(self, route: str = "") -> int:
         """Return who calls on a route, by default on any."""
         followers = [each for each in self.cluster.processes if each != self.cluster.leader_id]
-        callers = {"leader": [self.cluster.leader_id], "follower": followers, "client": [CLIENT]}
+        callers = {
+            "leader": [self.cluster.leader_id],
+            "follower": followers,
+            "client": [CLIENT],
+            "pinned client": list(map(pinned_to, self.cluster.processes)),
+            "client in JSON": [JSON_CLIENT],
+        }
         return self.random.choice(callers[route or self.random.choice(ROUTES)])
 
     def program(self, at: int) -> tuple[zc.Calls[Any, Any], Callable[[], bool]] | None:
         """Return what a program calls, and a function that says whether it has ended; None if it does not run now."""
-        if at == CLIENT:
-            return self._client, lambda: False
+        if is_client(at):
+            if at not in self._clients:
+                client = self.cluster.client(member_of(at))
+                self._clients[at] = JsonClient(client) if at == JSON_CLIENT else client
+            return self._clients[at], lambda: False
         process = self.cluster.processes[at]
         is_running = process.was_ready and not process.is_stopping and self.cluster.is_running(process)
         return (process.node, lambda: process.is_stopping) if is_running else None
@@ -92,7 +102,8 @@ class Caller:
             return call
 
         send: Any = target.query if method in QUERIES else target.propose
-        sent: Deferred[int] = send(getattr(Bank, method)(call.id, account, seconds, *extra), timeout=timeout)
+        arguments = [Form(seconds=0.0)] if method == "submit" else extra
+        sent: Deferred[int] = send(getattr(Bank, method)(call.id, account, seconds, *arguments), timeout=timeout)
         return sent.addTimeout(timeout + 30, cluster.clock).addBoth(ended)  # that of a dead process may never fire
 
 
@@ -110,7 +121,7 @@ class Steady(NamedTuple):
     async def run(self, caller: Caller) -> None:
         random = caller.random
         while caller.is_wanted():
-            method = random.choice(("deposit", "balance", "split", "share"))
+            method = random.choice(("deposit", "balance", "split", "share", "submit"))
             parts = [int(random.random() >= self.bug_share)] if method in ("split", "share") else []
             _ = caller.call(caller.choose(), method, 0.001, *parts, timeout=self.timeout)
             await caller.cluster.sleep(random.expovariate(self.rate))
@@ -156,7 +167,7 @@ class Flood(NamedTuple):
 
     @classmethod
     def draw(cls, random: Random) -> Self:
-        method, timeout = random.choice(("deposit", "balance")), _timeout(random)
+        method, timeout = random.choice(("deposit", "submit", "balance", "balance")), _timeout(random)
         load, duration = max(spread(random, 0.1, 10), spread(random, 0.1, 10)), timeout + spread(random, 8, 45)
         seconds = min(timeout / 20, max(spread(random, 0.02, 0.2), round(load * duration / _MOST_CALLS, 3)))
         return cls(random.choice(ROUTES), method, load, seconds, timeout, duration)

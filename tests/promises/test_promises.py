@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from zlayer_consensus.errors import Overloaded
+from zlayer_consensus.node._classes import _tasks
+from zlayer_consensus.node._writes._proposals import Proposals
+from zlayer_consensus.raft import NewEntry
+
 from ._cluster import Setup
+from ._operations import Rollout
 from ._plan import Episode, Plan, Step, draw, reduce, report, run
-from ._traffic import Bursts, Flood, Orders, SlowCalls
+from ._traffic import Bursts, Flood, LiveQueries, Orders, SlowCalls, Steady
 
 
 def assert_promises_are_kept(plan: Plan) -> None:
@@ -33,11 +41,55 @@ def test_application_gets_what_is_promised(seed: int) -> None:
         ("client", "balance", False, 1.5, 10),
         ("client", "deposit", False, 10, 2),
         ("client", "balance", True, 2.5, 2),
+        ("pinned client", "deposit", True, 2.5, 2),
+        ("client in JSON", "submit", False, 2.5, 2),
     ],
 )
 def test_calls_go_on_in_a_long_flood(route: str, method: str, is_database: bool, load: float, timeout: float) -> None:
     flood = Flood(route, method, load, 0.1, timeout, duration=70 if load < 2 else 38)
     assert_promises_are_kept(Plan(Setup(is_database), [Episode([Step(0, flood)])]))
+
+
+def two_floods(is_database: bool) -> Plan:
+    steps = [Step(0, Flood("leader", each, 1.5, 0.1, 2, duration=14)) for each in ("deposit", "balance")]
+    return Plan(Setup(is_database), [Episode(steps)])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_database", [False, True])
+def test_commands_and_queries_both_go_on_in_a_flood_of_both(is_database: bool) -> None:
+    assert_promises_are_kept(two_floods(is_database))
+
+
+def kinds_of_violations(plan: Plan) -> set[str]:
+    return {each.kind for each in run(plan).violations}
+
+
+@pytest.mark.slow
+def test_work_of_queries_does_not_hide_that_commands_starve(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Proposals, "check_limits", Mock(side_effect=Overloaded("proposals", 0)))
+    assert "commands starve in a flood" in kinds_of_violations(two_floods(is_database=True))
+
+
+@pytest.mark.slow
+def test_late_task_has_to_be_in_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse_tasks(proposals: Proposals, entry: NewEntry, timeout: float, is_of_task: bool = False) -> object:
+        if is_of_task and proposals._clock.seconds() < 50:
+            raise Overloaded("proposal bytes", 0)
+        return submit(proposals, entry, timeout, is_of_task)
+
+    submit, plan = Proposals.submit, Plan(Setup(), [Episode([Step(0, Orders("collect", 1, 1, 1))])])
+    monkeypatch.setattr(Proposals, "submit", refuse_tasks)
+    assert {each.promise for each in run(plan).violations} == {6}
+    monkeypatch.setattr(_tasks, "_LATE_SECONDS", 100)
+    assert "the status shows no late task" in kinds_of_violations(plan)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["good", "migration"])
+def test_live_queries_go_on_through_a_deploy_on_every_route(change: str) -> None:
+    steps = [Step(0, Steady(2, 0, 10)), Step(0, LiveQueries(16)), Step(5, Rollout(change, False, True, 1, 5))]
+    assert_promises_are_kept(Plan(Setup(), [Episode(steps)]))
 
 
 @pytest.mark.slow

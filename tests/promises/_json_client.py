@@ -1,0 +1,52 @@
+"""A client that sends its calls in JSON, as the command line does."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from zlayer_consensus._encoding.calls import ANY_IN_JSON
+from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client._calls import Calls, unparsed
+from zlayer_consensus.client._live_queries import LiveQueries
+from zlayer_consensus.errors import DomainError, RequestRefused, for_python
+
+from ._application import AccountClosed
+
+
+class JsonClient:
+    """Takes the same calls as the client whose connections it uses. A form's validator takes the call's seconds."""
+
+    def __init__(self, client: ApplicationClient[Any, Any]) -> None:
+        members = client._calls._cluster.connection
+        self._calls = Calls(members, ANY_IN_JSON)
+        self._live = LiveQueries(members, self._calls)
+
+    def propose(self, call: Any, timeout: float) -> Deferred[Any]:
+        return Deferred.fromCoroutine(_result(self._calls.propose(_as_json(call), timeout, unparsed)))
+
+    def query(self, call: Any, timeout: float) -> Deferred[Any]:
+        return Deferred.fromCoroutine(_result(self._calls.query(_as_json(call), timeout, False, unparsed)))
+
+    async def watch(self, call: Any) -> AsyncIterator[Any]:
+        known = b""
+        while True:
+            known, data = await self._live.next_result(_as_json(call), known, None)
+            yield json.loads(data)
+
+
+def _as_json(call: Any) -> bytes:
+    arguments = dict(call.arguments)
+    if "form" in arguments:
+        arguments["form"] = {"seconds": arguments["seconds"]}
+    return json.dumps({call.name: arguments}).encode()
+
+
+async def _result(sending: Awaitable[Any]) -> Any:
+    try:
+        return json.loads((await sending).body)
+    except (DomainError, RequestRefused) as error:
+        raise (AccountClosed() if error.reason == AccountClosed.__name__ else for_python(error)) from None
