@@ -6,7 +6,7 @@ import gc
 import json
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -281,20 +281,21 @@ class Till(zc.Replicated):
 
 
 class FloodTests(ClassTestCase):
-    """Twenty calls in JSON arrive each second, and ten can be validated."""
+    """Twenty calls arrive each second, and ten can be validated."""
 
     def flood(self, method: str, note: str = "", least: int = 80) -> Counter[str]:
         application = zc.Application(Till)
         self.node = node = self.start(application, 1)
         calls = JsonCalls(node, ApplicationCalls(node, application), application.types, 10)
         send: Any = calls.query if method == "quote" else partial(calls.propose, session=0, sequence=0)
-        data, outcomes = (
-            json.dumps({method: {"order": {"amount": 1}, "item": {"note": note}}}).encode(),
-            list[Deferred[str]](),
-        )
+        data = json.dumps({method: {"order": {"amount": 1}, "item": {"note": note}}}).encode()
+        return self.outcomes(lambda: Deferred.fromCoroutine(send(ANYBODY, data, timeout=3)), least)
+
+    def outcomes(self, call: Callable[[], Deferred[Any]], least: int) -> Counter[str]:
+        """Make calls for 15 s, of which more than ``least`` have to succeed in the last 10 s."""
+        outcomes: list[Deferred[str]] = []
         for _ in range(300):
-            call = Deferred.fromCoroutine(send(ANYBODY, data, timeout=3))
-            outcomes.append(call.addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
+            outcomes.append(call().addCallbacks(lambda _: "ok", lambda failure: failure.type.__name__))
             self.cluster.run(0.05)
         names = self.cluster.result(gatherResults(outcomes))
         self.assertEqual(set(names), {"ok", "Overloaded"})
@@ -308,6 +309,11 @@ class FloodTests(ClassTestCase):
 
     def test_queries_go_on_if_their_later_conversions_are_slow_too(self) -> None:
         self.flood("quote", "costly", least=30)
+
+    def test_commands_go_on_if_decoding_them_for_check_command_is_slow(self) -> None:
+        node = self.start(zc.Application(Basket, check_command=lambda *_: None), 1)
+        command = EncodedCommand(Basket.add([]), encoded("add", [{"note": "costly"}]))
+        self.outcomes(lambda: node.serving.propose_encoded(command, timeout=3), least=70)
 
     def test_half_of_the_queries_succeed_and_the_others_are_refused_and_reported(self) -> None:
         self.flood("quote")

@@ -78,6 +78,20 @@ class FieldsTests(DeployTestCase):
         self.cluster.until(lambda: all(each.results[-1] >= 25 for each in followers), 0.5)
         self.assertEqual(followers[0].results, [10, 15, 1000])
 
+    def test_live_result_waits_until_its_member_has_applied_as_much_so_that_the_next_one_is_no_older(self) -> None:
+        old = self.migrate()
+        follower = self.watch(old, Account.balance())
+        self.cluster.run(0.5)
+        let_through = self.hold_changes(old.machine)
+        for before in (15, 17):
+            for _ in range(2):
+                self.propose(Account.deposit(1))
+                self.cluster.run(0.5)
+            for expected in (before, before + 2):
+                let_through(1)
+                self.cluster.run(0.5)
+                self.assertEqual(follower.results[-1], expected)
+
     def test_refusals_failures_and_unknown_calls_arrive_as_such(self) -> None:
         old = self.migrate(OtherEcho)
         self.assertEqual(self.cluster.error(old.query(Account.balance(-1)), zc.DomainError).reason, "no_heirs")
@@ -249,6 +263,18 @@ class AbandonedQueryTests(TrafficTestCase):
         self.patch(_forwarded_queries, "ABANDONED_QUERIES_LEVEL", TOOLKIT_LEVEL + 1)
         self.cancel(self.crawl(1))
         self.assertEqual((self.open, self.requests[AbandonRequest]), (1, 0))
+
+
+class SoftDeletion:
+    @zc.query
+    def balance(self, heirs: int = 1) -> int:
+        return 0
+
+
+class AdditiveChangeTests(DeployTestCase):
+    def test_old_member_answers_with_its_own_code(self) -> None:
+        self.deploy(2, SoftDeletion)
+        self.assertEqual([self.query(Account.balance(), self.nodes[each]) for each in (1, 2)], [10, 0])
 
 
 class FloodTests(DeployTestCase):
