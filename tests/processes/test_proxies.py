@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import time
@@ -15,11 +16,13 @@ from typing import Any
 import pytest
 from treq.client import HTTPClient
 from twisted.internet import reactor as _reactor
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, DeferredList, gatherResults
 from twisted.internet.ssl import Certificate
 from twisted.internet.task import deferLater
 from twisted.web.client import Agent, BrowserLikePolicyForHTTPS
 from twisted.web.http_headers import Headers
+from twisted.web.resource import Resource
+from twisted.web.server import NOT_DONE_YET
 
 import zlayer_consensus as zc
 from tests import DOCS
@@ -61,6 +64,28 @@ class Later(Counter, name="Counter"):
 @dataclass
 class Migrated(Later, name="Counter"):
     migrations = {"thousands": lambda data: data.update(value=1000 * data["value"])}
+
+
+class Burst(Resource):
+    """POST makes 60 calls at once, whose timeouts alternate, and responds with their outcomes."""
+
+    isLeaf = True
+
+    def __init__(self, node: Any) -> None:
+        super().__init__()
+        self._node = node
+
+    def render_POST(self, request: Any) -> int:
+        def respond(outcomes: list[Any]) -> None:
+            request.write(json.dumps(["ok" if is_ok else each.type.__name__ for is_ok, each in outcomes]).encode())
+            request.finish()
+
+        calls = [self._node.propose(Counter.add_slowly(), timeout=each) for each in [2, 60] * 30]
+        _ = DeferredList(calls, consumeErrors=True).addCallback(respond)
+        return NOT_DONE_YET
+
+
+application = zc.Application(Counter, resource=Burst)
 
 
 @pytest.mark.slow
@@ -120,7 +145,7 @@ class ProxyTests(ProcessesTestCase):
 
     async def pinned_client(self) -> tuple[ApplicationClient[Counter], str, int]:
         """Return a client that nginx passes to a follower, the address of nginx, and the id of the leader."""
-        self.start_nodes(f"{__name__}:Counter")
+        self.start_nodes(f"{__name__}:application")
         tls, addresses = ClientTls(str(self.files / "authority.pem")), self.cluster.nodes.values()
         direct = ApplicationClient(reactor, Counter, [each.client_address for each in addresses], tls=tls, token=TOKEN)
         self.addCleanup(direct.close)
@@ -142,7 +167,7 @@ class ProxyTests(ProcessesTestCase):
         text = config.read_text()
         for number, (release, value) in enumerate((("Later", 2), ("Migrated", 2001)), 2):
             self.cluster.kill(leader)
-            config.write_text(text.replace(":Counter", f":{release}"))
+            config.write_text(text.replace(":application", f":{release}"))
             self.cluster.restart(leader)
             while (own := (await client.status()).release) is None or own.leading < number:
                 await deferLater(reactor, 0.1)
@@ -156,20 +181,18 @@ class ProxyTests(ProcessesTestCase):
         trust = Certificate.loadPEM((self.files / "authority.pem").read_bytes())
         http = HTTPClient(Agent(reactor, BrowserLikePolicyForHTTPS(trust)))
         headers = Headers({"Authorization": [f"Bearer {TOKEN}"], "Content-Type": ["application/json"]})
-
-        async def call(timeout: int) -> str:
-            url = f"https://{address}/v1/calls/add_slowly?timeout={timeout}"
-            response = await http.post(url, data=b"{}", headers=headers)
-            return str((await response.json()).get("code", "ok"))
-
-        calls: list[Deferred[str]] = []
+        bursts: list[Deferred[Any]] = []
         for _ in range(3):
-            calls += [Deferred.fromCoroutine(call(timeout)) for timeout in [2, 60] * 30]
+            bursts.append(
+                http.post(f"https://{address}/app", data=b"{}", headers=headers).addCallback(
+                    lambda response: response.json()
+                )
+            )
             await deferLater(reactor, 1)
-        outcomes = Tally(await gatherResults(calls))
-        unknown = outcomes["outcome_unknown"]
+        outcomes = Tally(each for burst in await gatherResults(bursts) for each in burst)
+        unknown = outcomes["OutcomeUnknown"]
         self.assertLessEqual(unknown, 3, outcomes)  # on a busy machine, a command can start just before its timeout
-        self.assertGreater(outcomes["overloaded"], 20, outcomes)
+        self.assertGreater(outcomes["Overloaded"], 20, outcomes)
         self.assertIn(await client.query(Counter.plus(-1)) - outcomes["ok"], range(unknown + 1))
 
     async def test_writes_scans_and_backups_succeed_through_proxies_and_writes_survive_leader_failure(self) -> None:

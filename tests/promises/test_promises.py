@@ -23,7 +23,7 @@ def assert_promises_are_kept(plan: Plan) -> None:
         pytest.fail("\n".join(report(reduce(plan, kind), kind)), pytrace=False)
 
 
-@pytest.mark.parametrize("seed", [26, 28, 36])  # quick ones
+@pytest.mark.parametrize("seed", [50, 71, 408])  # quick ones
 def test_application_gets_what_is_promised(seed: int) -> None:
     assert_promises_are_kept(draw(seed))
 
@@ -94,7 +94,7 @@ def test_live_queries_go_on_through_a_deploy_on_every_route(change: str) -> None
 
 @pytest.mark.slow
 def test_plan_has_the_same_history_in_each_run() -> None:
-    one, other = (run(draw(28)) for _ in range(2))
+    one, other = (run(draw(71)) for _ in range(2))
     assert list(map(str, one.calls)) == list(map(str, other.calls))
 
 
