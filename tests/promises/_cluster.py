@@ -107,6 +107,8 @@ class Cluster:
         self.voters = list(range(1, setup.voters + 1))
         self.learners = list(range(setup.voters + 1, setup.voters + setup.learners + 1))
         self.processes: dict[int, Process] = {}
+        self._killed: list[Process] = []
+        """They are kept, or the garbage collector would run the ``finally`` blocks of their coroutines."""
         self.statuses: dict[int, Status] = {}
         self.outage = DeferredLock()
         self.deployed = [Release()]
@@ -189,6 +191,7 @@ class Cluster:
         """End a process. If ``silent``, the other members notice that only by their timeouts."""
         process = self.processes[node_id]
         process.is_stopping = process.clock.dead = True
+        self._killed.append(process)
         process.disk = process.disk.crash()
         self.statuses.pop(node_id, None)
         self.network.kill(process.node.peer_address, silent=silent)

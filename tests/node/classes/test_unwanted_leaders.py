@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
+from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
-from zlayer_consensus.errors import DeadlineExceeded
+from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
 from zlayer_consensus.node import Trial
 
 
@@ -66,6 +69,69 @@ class FieldsTests(DeployTestCase):
         self.install(1)
         self.assertEqual(self.ready(), [1])
         self.propose(Account.deposit(1))
+
+    def test_failed_release_waits_for_a_silent_voter_again_when_it_leads_in_a_later_term(self) -> None:
+        self.deploy_a_bug(2)
+        leader = self.leave_alone("bug")
+        self.assert_runs_commands_after_ten_seconds(leader)
+        self.install(1)
+        self.assertEqual(self.ready(), [1])
+        self.kill(1)
+        if self.cluster.leader() is not leader:
+            self.cluster.result(self.cluster.leader().transfer_leadership(leader.node_id))
+        self.assert_runs_commands_after_ten_seconds(leader)
+
+    def test_former_release_asks_the_others_again_before_it_takes_over_in_a_later_term(self) -> None:
+        new = self.deploy(2, "good", probation=0)
+        since = release_of(new).leading_since
+        parts(new).core.rank_voters({})  # as if node 1 won an election
+        self.cluster.result(new.transfer_leadership(1))
+        self.cluster.until(lambda: new.is_leader)
+        self.propose(Account.deposit(1))
+        self.assertEqual(release_of(new).leading_since, since)
+
+    def test_member_that_has_restarted_has_no_rank_until_it_has_reported_its_release(self) -> None:
+        self.cluster.run(1)
+        releases: Any = parts(self.nodes[1]).processor.release
+        for _ in range(2):
+            self.assertEqual(releases.rank_voters().keys(), {1, 2, 3})
+            releases.restarted(2)
+            self.assertEqual(releases.rank_voters().keys(), {1, 3})
+            self.cluster.run(0.1)
+
+    def test_failed_release_is_ready_while_the_voters_with_a_better_one_cannot_lead(self) -> None:
+        new = self.deploy(2, "bug")
+        for node_id in (1, 3):
+            releases: Any = parts(self.nodes[node_id]).processor.release
+            self.patch(releases, "status", lambda status=releases.status: replace(status(), can_lead=False))
+        self.failures(new.propose(Account.deposit(1)) for _ in range(5))
+        self.assertEqual((self.ready(), bool(release_of(new).failure), new.is_leader), ([1, 2, 3], True, True))
+
+    def test_probation_starts_again_when_its_member_leads_in_a_later_term(self) -> None:
+        new = self.deploy(2, "good")
+        other = self.install(3, "good")
+        self.cluster.run(20, step=0.2)
+        self.cluster.result(new.transfer_leadership(3))
+        self.cluster.result(other.transfer_leadership(2))
+        self.cluster.run(2)
+        self.assertGreater(release_of(new).probation_seconds or 0, 25)
+
+    def fail_transfers(self) -> list[float]:
+        """Let the handovers of node 1 fail, and return a list that gets their times."""
+        times: list[float] = []
+
+        def transfer(token: Deferred[int], target: int) -> None:
+            times.append(self.cluster.clock.seconds())
+            token.errback(TransferFailed(target, "it is busy"))
+
+        self.patch(parts(self.nodes[1]).driver, "transfer", transfer)
+        return times
+
+    @pytest.mark.slow
+    def test_handover_that_fails_is_repeated_after_a_pause_and_each_one_counts(self) -> None:
+        times, new = self.fail_transfers(), self.install(2, "good")
+        self.cluster.until(lambda: "handed the lead 3 times" in release_of(new).failure)
+        self.assertEqual([later - earlier >= 6 for earlier, later in pairwise(times)], [True, True])
 
     def test_failed_release_runs_no_migration_while_a_voter_is_silent_and_forwards_queries(self) -> None:
         processor: Any = parts(self.nodes[1]).processor

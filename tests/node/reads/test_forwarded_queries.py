@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Any
 
+import attrs
 from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, maybeDeferred
 from twisted.internet.task import deferLater
 
@@ -12,9 +14,10 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import spend
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.live_queries import Follower
-from tests.kits.simulated_nodes.node_cluster import parts, problems_of
+from tests.kits.simulated_nodes.node_cluster import envelope_from, parts, problems_of
 from tests.kits.storage.executor import HeldExecutor
-from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, Overloaded, PeerUnreachable
+from zlayer_consensus._encoding import cbor
+from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded, PeerRefused, PeerUnreachable
 from zlayer_consensus.network import AbandonReply, AbandonRequest, QueryReply, QueryRequest
 from zlayer_consensus.node import ConversionStep
 from zlayer_consensus.node._members._peers import Peers
@@ -36,10 +39,14 @@ class SlowBalance:
         return 0
 
 
+class NoEntry(zc.DomainError):
+    pass
+
+
 class Faults:
     @zc.query
     def refuse(self, size: int) -> None:
-        raise zc.DomainError("refused", details={"data": bytes(size)})
+        raise NoEntry(details={"data": bytes(size)})
 
     @zc.query
     def crawl(self, number: int) -> int:
@@ -224,6 +231,85 @@ class WindowTests(TrafficTestCase):
         self.assertEqual(self.requests[QueryRequest], 2)
 
 
+class SenderTests(TrafficTestCase):
+    def test_refusal_has_the_class_of_the_application(self) -> None:
+        self.cluster.error(self.old.query(Faults.refuse(1)), NoEntry)
+
+    def test_query_that_may_not_be_forwarded_is_refused(self) -> None:
+        asking = self.old.serving._reads.ask(Account.balance(), 1, False, False, False, has_read_index=True)
+        self.cluster.error(asking, NotLeader)
+
+    def test_number_and_size_of_waiting_queries_are_limited(self) -> None:
+        queries = parts(self.old).queries
+        self.patch(queries, "_config", attrs.evolve(queries._config, _max_pending_reads=3))
+        *accepted, refused = (self.old.serving.query_encoded(Account.balance(), 1, stale=False) for _ in range(4))
+        self.failureResultOf(refused, Overloaded)
+        self.cluster.result(gatherResults(accepted))
+        self.patch(_forwarded_queries, "MAX_PROPOSAL_BYTES", 100)
+        self.cluster.error(self.old.query(Account.echo(bytes(100))), zc.ConversionError)
+
+    def test_queries_that_have_waited_for_their_member_to_catch_up_are_not_refused(self) -> None:
+        let_through = self.hold_changes(self.old.machine)
+        self.propose(Account.deposit(1))
+        queries = [self.old.query(Account.balance(), timeout=2) for _ in range(20)]
+        self.cluster.run(1.5)
+        let_through(9)
+        self.assertEqual(self.cluster.result(gatherResults(queries)), [11] * 20)
+
+    def test_only_an_overload_or_a_timeout_at_the_leader_ends_a_query(self) -> None:
+        processor = parts(self.leader).processor
+        answer, errors = processor.answer, [Overloaded("queries", 1), NodeStopped(), DeadlineExceeded("query", 1)]
+        self.patch(processor, "answer", lambda call: fail(errors.pop()) if errors else answer(call))
+        for kind in (DeadlineExceeded, Overloaded):
+            self.cluster.error(self.old.query(Account.balance()), kind, 0.5)
+        self.assertEqual(self.requests[QueryRequest], 3)
+
+    def test_member_that_leads_without_the_migration_sends_itself_no_query(self) -> None:
+        self.kill(1)
+        self.install(1, Faults)  # so that it is behind
+        self.cluster.stop(2)
+        self.cluster.error(self.cluster.leader().query(Account.balance(), timeout=1), DeadlineExceeded)
+        self.assertEqual(self.requests[QueryRequest], 0)
+
+    def test_live_query_is_forwarded_at_most_twenty_times_a_second(self) -> None:
+        self.addCleanup(Follower(self.old.watch(Account.balance())).cancel)
+        for _ in range(20):
+            self.propose(Account.deposit(1), self.leader)
+        self.assertLess(self.requests[QueryRequest], 9)
+
+
+class LeaderTests(TrafficTestCase):
+    def ask(self, node: zc.ConsensusNode, index: int = 0, method: str = "balance", **sender: Any) -> Deferred[Any]:
+        envelope = replace(envelope_from(self.old, node), **sender)
+        return node.raft_service.handle(envelope, QueryRequest(cbor.dumps({method: {}}), index, 1000))
+
+    def test_only_the_leading_release_answers_and_only_from_committed_entries(self) -> None:
+        index = self.leader.metrics().commit_index
+        asked = [self.ask(self.leader, index), self.ask(self.leader, index + 9), self.ask(self.nodes[1])]
+        self.assertEqual([self.cluster.result(each).error for each in asked], ["", "not_leader", "not_leader"])
+        self.deploy(1, "cents", Faults, "later")
+        self.cluster.settle()
+        self.assertEqual(self.cluster.result(self.ask(self.leader)).error, "not_leader")
+
+    def test_query_is_not_forwarded_again_if_a_migration_overtakes_it_at_the_leader(self) -> None:
+        processor, answered = parts(self.leader).processor, Deferred[bytes]()
+        self.patch(processor, "answer", lambda call: answered)
+        asked = self.ask(self.leader)
+        self.deploy(1, "cents", "notes", Faults)
+        self.cluster.settle()
+        answered.callback(b"\x00")
+        self.assertEqual(self.successResultOf(asked).error, "not_leader")
+
+    def test_node_that_is_no_member_gets_no_result(self) -> None:
+        self.cluster.error(self.ask(self.leader, sender_id=9, sender_incarnation=bytes(16)), PeerRefused)
+
+    def test_release_fails_if_it_does_not_know_the_forwarded_queries_of_the_former_one(self) -> None:
+        self.deploy(2, "cents", Faults, probation=0)
+        leader = self.deploy(2, "cents", Faults, OtherEcho)
+        self.assertEqual(self.failures(self.old.query(Account.echo(b"")) for _ in range(5)), 5)
+        self.cluster.until(lambda: release_of(leader).failed_method == "echo", 2)
+
+
 class AbandonedQueryTests(TrafficTestCase):
     def crawl(self, *numbers: int) -> list[Deferred[int]]:
         queries = [self.old.query(Faults.crawl(each), timeout=60) for each in numbers]
@@ -289,6 +375,17 @@ class FloodTests(DeployTestCase):
 
 class DatabaseTests(FieldsTests):
     base = Database
+
+    def test_query_that_is_cancelled_during_a_migration_is_not_forwarded(self) -> None:
+        old, thread = self.nodes[3], HeldExecutor()
+        old.machine._jobs._query_threads[:] = [thread]
+        query = old.query(Account.balance())
+        self.deploy(2, "rename")
+        self.cluster.settle()
+        query.cancel()
+        self.failureResultOf(query, CancelledError)
+        thread.release_all()
+        old.machine._jobs._query_threads.clear()
 
     def test_query_that_has_waited_for_a_thread_during_a_migration_is_forwarded(self) -> None:
         old, thread = self.nodes[3], HeldExecutor()
