@@ -200,6 +200,12 @@ class FollowerTests(FloodTestCase):
         repeated = self.follower.propose(Mill.grind(0), session=session, sequence=1, timeout=1)
         self.assertEqual(self.cluster.result(repeated), 1)
 
+    def test_long_batch_that_is_almost_done_gets_no_other_command_refused(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        burst = [self.follower.propose(Mill.grind(0.2)) for _ in range(12)]
+        self.cluster.result(burst[-3])
+        self.assertEqual(self.cluster.result(self.follower.propose(Mill.grind(0), timeout=1.5)), 14)
+
     def test_one_slow_command_gets_no_other_refused(self) -> None:
         slow = self.follower.propose(Mill.grind(2.5))
         self.cluster.run(2.2)

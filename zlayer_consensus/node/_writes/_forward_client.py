@@ -218,7 +218,7 @@ class ForwardClient(Part):
         """From then on, proposals do not wait for a leader. Infinite while there is one."""
         self._is_member = bool(core.membership.members)
         self._result_at, self._result_seconds = -math.inf, 0.0
-        """When the present leader has last replied with a result, and how long that has taken."""
+        """When the present leader has last replied with a result, and how long its last whole batch has taken."""
 
     def add(self, batch: Sequence[Proposal]) -> None:
         """Queue proposals for the leader, and send what can be sent. Refuse those that may not wait."""
@@ -408,7 +408,8 @@ class ForwardClient(Part):
                 self._missing[each.index] = sent.results.get(each.index)
         if commit and sent.term == self._core.term and sent.commands:  # entries for sessions skip the leader's queue
             self._result_at = self._clock.seconds()
-            self._result_seconds = self._result_at - sent.started_at
+            if len(outcomes) == len(sent.proposals):  # until its end, a batch may only wait for its own commands
+                self._result_seconds = self._result_at - sent.started_at
         self._end(sent, outcomes, term, commit)
 
     def _end(self, sent: _Sent, outcomes: dict[int, _Outcome], term: int = 0, commit: int = 0) -> None:
