@@ -115,8 +115,16 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.cluster.run(1)
         self.deposit(1)
         self.frozen = set()
-        self.cluster.run(36, step=0.05)
+        self.cluster.run(11, step=0.05)
         self.assertEqual(follower.results, [10, 11, 22])
+
+    def test_client_returns_to_the_leading_release_after_a_lost_connection_without_an_older_result(self) -> None:
+        self.deploy(2, Doubled)
+        follower = self.watch(self.client(3, 1, 2))
+        for _ in range(2):
+            self.cut()
+            self.deposit(1)
+        self.assertEqual(follower.results, [20, 22, 24])
 
     def balance(self, members: Iterator[int]) -> None:
         self.patch(Caller, "call", lambda caller, _, *rest: CALL(caller, f"http://client{next(members)}:8000", *rest))

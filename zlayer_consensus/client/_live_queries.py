@@ -50,8 +50,8 @@ _BALANCED_WAITS: Final = 200
 """So many waits at a time have a connection to a balancer. With its defaults, nginx passes on 256."""
 _LEADING_TRIES: Final = 8
 """A call for the leading release is repeated so often, since a balancer may pass it to another member each time."""
-_STAY_SECONDS: Final = 30.0
-"""For so long after it has not reached the leading release, the client accepts any other."""
+_SHORTEST_STAY, _LONGEST_STAY = 1.0, 30.0
+"""For so many seconds after it has not reached the leading release, the client accepts any. They double each time."""
 
 
 class _Results(NamedTuple):
@@ -75,7 +75,7 @@ class LiveQueries:
         """Keeps sets between two waits. Otherwise each result of a loop would leave one at the member for a while."""
         self._member = ""
         """Where new sets go; empty until it is chosen."""
-        self._stays_until = -math.inf
+        self._stays_until, self._stay_seconds = -math.inf, _SHORTEST_STAY
         self._losses = 0
         self._warn_at = -math.inf
         self._nodes: dict[str, bytes] = {}
@@ -184,22 +184,27 @@ class LiveQueries:
         if seconds() >= self._stays_until:
             if results := await self._watch_leading(data, member, end):
                 return results
-            if found := await self._members.find_leading_release(member, self._left(end) / 4):
-                member = self._member = found
             until = seconds() + min(_PAUSE_SECONDS, self._left(end) / 4)
             for _ in range(_LEADING_TRIES):
-                if seconds() < until and (results := await self._watch_leading(data, member, end)):
+                if found := await self._members.find_leading_release(self._left(end) / 4):
+                    member = self._member = found
+                if results := await self._watch_leading(data, member, end):
                     return results
-            self._stays_until = seconds() + _STAY_SECONDS
+                if seconds() >= until:
+                    break
+            self._stays_until = seconds() + self._stay_seconds
+            self._stay_seconds = min(2 * self._stay_seconds, _LONGEST_STAY)
         return await self._calls.watch(data, member, "any", self._left(end), _parse)
 
     async def _watch_leading(self, data: bytes, member: str, end: float) -> _Results | None:
         try:
-            return await self._calls.watch(data, member, "leading", self._left(end), _parse)
+            results = await self._calls.watch(data, member, "leading", self._left(end), _parse)
         except RequestRefused as error:
             if error.reason != OTHER_RELEASE:
                 raise
             return None
+        self._stay_seconds = _SHORTEST_STAY
+        return results
 
     async def pause(self, reason: object, end: float = math.inf) -> None:
         """Wait before the next attempt, and log why."""

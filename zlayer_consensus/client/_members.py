@@ -118,13 +118,13 @@ class Members:
                 return chosen
         return usual
 
-    async def find_leading_release(self, besides: str, timeout: float) -> str:
-        """Return another member that this client reaches, and whose release leads; an empty string if there is none."""
+    async def find_leading_release(self, timeout: float) -> str:
+        """Return a member that this client reaches, and whose release leads; an empty string if it has no choice."""
         # It has often just been restarted, so members that were silent count, too.
-        others = [each for each in dict.fromkeys([*self._order(), *self._silent]) if each != besides]
-        for url in others:
+        known = dict.fromkeys([*self._order(), *self._silent])
+        for url in known if len(known) > 1 else ():
             with suppress(PeerUnreachable, *MALFORMED):
-                release = (await self._status(url, min(_CHOICE_SECONDS, timeout / len(others))))["release"]
+                release = (await self._status(url, min(_CHOICE_SECONDS, timeout / len(known))))["release"]
                 if release["number"] == release["leading"]:
                     self._silent.pop(url, None)
                     return url
