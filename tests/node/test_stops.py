@@ -502,3 +502,41 @@ class StopTests(SynchronousTestCase):
             if node_id != leader.node_id:
                 cluster.crash(node_id)
         cluster.result(leader.shutdown(), seconds=7.0)
+
+
+class LastNotificationTests(SynchronousTestCase):
+    def test_subscribers_learn_of_every_kind_of_stop(self) -> None:
+        def break_an_invariant(node: ConsensusNode) -> None:
+            def run() -> None:
+                raise InvariantBroken("on purpose")
+
+            parts(node).driver._input(lambda now: parts(node).core._step(now, run))
+
+        for name, stop in (STOPS | {"broken invariant": break_an_invariant}).items():
+            for ids, leads in [((1,), True), ((1, 2, 3), True), ((1, 2, 3), False)]:
+                with self.subTest(f"{name}, {ids}, {leads}"):
+                    cluster = NodeCluster(self)
+                    cluster.make_log = HeldLogStore
+                    leader = cluster.bootstrap(*ids)
+                    cluster.settle()
+                    node = leader if leads else cluster.followers()[0]
+                    roles: list[str] = []
+                    leaders: list[int | None] = []
+                    node.on_role_change(roles.append)
+                    node.on_leader_change(leaders.append)
+                    stop(node)
+                    _ = propose_all(leader, [["set", "key", 1]])
+                    cluster.result(node.when_stopped())
+                    self.assertEqual((roles[-1:], roles.count("stopped"), leaders[-1:]), (["stopped"], 1, [None]))
+                    self.assertEqual((node.is_leader, node.leader_id), (False, None))
+                    self.flushLoggedErrors()
+
+    def test_stop_is_the_last_role_even_if_a_subscriber_causes_it(self) -> None:
+        cluster = NodeCluster(self, snapshot_policy="never")
+        node = cluster.make(1)
+        roles: list[str] = []
+        node.on_role_change(lambda role: shut_down(node) if role == "leader" else None)
+        node.on_role_change(roles.append)
+        cluster.outcome(node.bootstrap())
+        cluster.result(node.when_stopped())
+        self.assertEqual(roles[-2:], ["leader", "stopped"])

@@ -21,6 +21,8 @@ from ._lifecycle import end_all
 
 _HUGE_JUMP = 1_000_000
 """A larger increase of the term than elections can explain. Such a jump is legal, but a peer may be faulty (H-15)."""
+_STOPPED = "stopped"
+"""The last role that subscribers get."""
 
 LeaderCallback = Callable[[int | None], object]
 RoleCallback = Callable[[str], object]
@@ -44,7 +46,7 @@ class Observers(Part):
         self._changes: deque[StateChange] = deque()
         self._waits: _Waits[Status] = {}
         self._state_waits: _Waits[None] = {}
-        self._notifying = False
+        self._notifying = self._has_stopped = False
         self.leader_id: int | None = None
         self.role = ""
         self.term: int | None = None
@@ -71,7 +73,7 @@ class Observers(Part):
 
     def notify(self) -> None:
         """Announce the queued changes, and check the conditions of all waits."""
-        if self._notifying or not (self._changes or self._waits):
+        if self._notifying or not (self._changes or self._waits or self._has_stopped):
             return
         self._notifying = True
         try:
@@ -79,8 +81,17 @@ class Observers(Part):
                 self._announce(self._changes.popleft())
             if self._waits:
                 _check_all(self._waits, self.metrics())
+            if self._has_stopped and self.role != _STOPPED:
+                self._announce_stop()
         finally:
             self._notifying = False
+
+    def _announce_stop(self) -> None:
+        self.role = _STOPPED
+        self._call_all(self._role_callbacks, _STOPPED)
+        if self.leader_id is not None:
+            self.leader_id = None
+            self._call_all(self._leader_callbacks, None)
 
     def _announce(self, change: StateChange) -> None:
         if self.term is not None and change.term - self.term > _HUGE_JUMP:
@@ -164,11 +175,13 @@ class Observers(Part):
         return _subscribe(self.subscribers, callback)
 
     def stop(self) -> None:
-        """Fail every wait with ``NodeStopped``."""
+        """Fail every wait with ``NodeStopped``, and announce that this node has no role and no leader any more."""
         self._changes.clear()
         end_all([*self._waits, *self._state_waits], Failure(NodeStopped(self._lifecycle.cause)))
         self._waits.clear()
         self._state_waits.clear()
+        self._has_stopped = True
+        self.notify()
 
 
 def _check_all(waits: _Waits[_T], value: _T) -> None:
