@@ -12,6 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
+from ..._util.own_context import OwnContext
 from ...errors import ConsensusError, InvariantBroken, NodeNotStarted, NodeStopped, StorageFailed
 from ._background import BackgroundTasks
 from ._clock import NodeClock
@@ -81,6 +82,8 @@ class Lifecycle:
         self._tasks_cancelled = False
         self._thread: int | None = None
         """The reactor's thread. Until the node runs, the program may still be setting up in another one."""
+        self.in_own_context = OwnContext().run
+        """Calls a function of the application, or starts a coroutine that will; see :class:`OwnContext`."""
         self.problems = Problems(me, self.clock, log)
         self.background_tasks = BackgroundTasks(self.clock, self.problems)
 
@@ -202,7 +205,8 @@ class Lifecycle:
         self._starting.append(waiter)
         if self.state == "new":
             self.state = "starting"
-            _ = Deferred.fromCoroutine(self._start()).addCallbacks(self._has_started, self._start_failed)
+            starting = self.in_own_context(Deferred.fromCoroutine, self._start())
+            _ = starting.addCallbacks(self._has_started, self._start_failed)
         return waiter
 
     def started(self) -> None:
@@ -336,7 +340,7 @@ class Lifecycle:
         await done
 
     def _end(self) -> Deferred[None]:
-        return Deferred.fromCoroutine(self._finish()).addErrback(
+        return self.in_own_context(Deferred.fromCoroutine, self._finish()).addErrback(
             lambda failure: self._log.failure("Stopping node {node} failed", failure, node=self._me.node_id)
         )
 

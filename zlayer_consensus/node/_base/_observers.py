@@ -138,7 +138,7 @@ class Observers(Part):
             if key not in callbacks:
                 continue  # an earlier callback has unsubscribed it
             try:
-                callback(value)
+                self._lifecycle.in_own_context(callback, value)
             except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
                 self._lifecycle.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 

@@ -204,11 +204,12 @@ class SnapshotBuilder(Part):
         sessions = applied.sessions.snapshot(self._node.chunk_sizes.session_bytes)
         try:
             with _saving(applied.index):
-                chunks = _Joined(sessions, self._processor.snapshot(self._rest_after), applied.index)
+                saved = self._lifecycle.in_own_context(self._processor.snapshot, self._rest_after)
+                chunks = _Joined(sessions, saved, applied.index)
         except ConsensusError:
             self._ended(Failure())
             return
-        task = self._task = Deferred.fromCoroutine(self._build(point, chunks))
+        task = self._task = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._build(point, chunks))
         _ = task.addBoth(self._ended)
 
     def _rest_after(self, paused: float) -> None:

@@ -433,7 +433,7 @@ class SnapshotReceiver(Part):
         self._lifecycle.check_running()  # an installation must not start while the stores are being closed
         if self._receiver is None or not self._receiver.complete:
             return self._reply("continue")
-        self._installing = Deferred.fromCoroutine(self._install(self._receiver))
+        self._installing = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._install(self._receiver))
         _ = self._installing.addBoth(self._installed)
         return self._reply("busy")
 

@@ -175,7 +175,7 @@ class Digests(Part):
         return digest
 
     async def _digest(self) -> bytes:
-        digest = self._digest_of_state()
+        digest = self._lifecycle.in_own_context(self._digest_of_state)
         if isinstance(digest, Deferred):
             digest = await digest
         if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:

@@ -45,6 +45,7 @@ class StateMachineProcessor(CommandProcessor):
         super().__init__(node)
         assert isinstance(node.declaration, VersionedDeclaration)
         self._declaration = node.declaration
+        self._in_own_context = node.lifecycle.in_own_context
         state = parts.applied
         self._core = parts.core
         self._machine = machine = state.machine
@@ -65,7 +66,7 @@ class StateMachineProcessor(CommandProcessor):
         """Refuse a command that not all members know, or at the leader one that ``check_command`` refuses."""
         if self.applier.is_applying:
             raise InvariantBroken("apply proposed a command")
-        self._declaration.check_command(command, self._core.settled_membership)
+        self._in_own_context(self._declaration.check_command, command, self._core.settled_membership)
         self._command_check.check(command, entry.session, entry.sequence)
 
     def append(self, batch: list[Proposal]) -> None:
@@ -99,7 +100,7 @@ class StateMachineProcessor(CommandProcessor):
         schema = self._core.settled_membership.schema
         if schema and not shapes_in(schema)["timers"]:
             return None  # members with an earlier version of the application would stop at the entry
-        return IStateTimers(self._machine).next_timer()
+        return self._in_own_context(IStateTimers(self._machine).next_timer)
 
     # Reads
 
@@ -109,8 +110,8 @@ class StateMachineProcessor(CommandProcessor):
         started, returned = seconds(), None
         try:
             if self._plain is None:
-                return function(self._machine)
-            value = function(self._plain.state)
+                return self._in_own_context(function, self._machine)
+            value = self._in_own_context(function, self._plain.state)
             returned = seconds()
             return _copy(value)
         finally:
@@ -123,7 +124,8 @@ class StateMachineProcessor(CommandProcessor):
             return fail(TypeError("the application has no query function"))
         started = self._clock.seconds()
         try:
-            result = self._query(self._machine if self._plain is None else self._plain.state, call.query)
+            state = self._machine if self._plain is None else self._plain.state
+            result = self._in_own_context(self._query, state, call.query)
         except Exception:
             return fail().addErrback(self._query_failed, call)
         else:

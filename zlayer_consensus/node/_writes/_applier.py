@@ -167,7 +167,7 @@ class Applier(Part):
         if first != state.index + 1:
             raise InvariantBroken(f"entry {first} was to be applied after {state.index}")
         while (position := state.index + 1 - first) < len(entries):
-            outcomes = self._processor.apply(entries, position)
+            outcomes = self._lifecycle.in_own_context(self._processor.apply, entries, position)
             if isinstance(outcomes, Deferred):
                 self._wait_for(outcomes)
                 return False  # snapshots and reads get a turn between two batches

@@ -135,7 +135,7 @@ class LeaderWork(Part):
         if core.leads and self._applied.term == core.term and self._lifecycle.running and not self._lifecycle.leaving:
             self._leadership = Leadership(core.term, self._node, self._propose)
             self._coroutine = self._run(self._leadership)
-            self._running = Deferred.fromCoroutine(self._coroutine)
+            self._running = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._coroutine)
             _ = self._running.addBoth(self._ended)
 
     async def _run(self, leadership: Leadership[Any, Any]) -> None:

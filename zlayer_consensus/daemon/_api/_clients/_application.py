@@ -21,6 +21,7 @@ from ...._encoding.refusals import parts_of
 from ...._encoding.typed import BytesCodec
 from ...._read_sets import LiveResult
 from ...._sizes import size_of
+from ...._util.own_context import OwnContext
 from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
 from ....node import Application, Applied, ConsensusNode, ConversionStep, describe
 
@@ -48,6 +49,7 @@ class ApplicationCalls:
         self._node = node
         self._application = application
         self._types = application.types
+        self._own_context = OwnContext()
         self._failures = RefusalLog(self._log, node.clock.seconds)
 
     def propose(
@@ -81,7 +83,7 @@ class ApplicationCalls:
     def _propose(
         self, encoded: EncodedCommand, client: Principal, session: int, sequence: int, end: float, forward: bool | None
     ) -> Deferred[Applied[bytes]]:
-        frees_space, serving = self._check(client, encoded.command), self._node.serving
+        frees_space, serving = self._own_context.run(self._check, client, encoded.command), self._node.serving
 
         def propose(seconds: float) -> Deferred[Applied[bytes]]:
             return serving.propose_encoded(
