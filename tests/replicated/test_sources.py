@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import importlib
+import py_compile
+import runpy
 import shutil
 import sys
 import warnings
-from collections.abc import Mapping
-from importlib.machinery import SourceFileLoader
+from collections.abc import Callable, Mapping
 from pathlib import Path
-from types import ModuleType
+from typing import Any
 from unittest.mock import patch
 
 import pytest
+from twisted.logger import capturedLogs, formatEvent
+from twisted.persisted.sob import loadValueFromFile
 
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.replicated._definition import Definition
-from zlayer_consensus.replicated._sources import imported_sources
+from zlayer_consensus.testing import Cluster
 
 FILES = {
     "kiosk/__init__.py": "",
@@ -45,17 +49,39 @@ class Kiosk(zc.Replicated):
 OWN = {f"kiosk{each}.py" for each in ("/__init__", "/state", "/models", "/prices/tax", "_helpers", "_broken")}
 
 
-def source_hash(folder: Path, files: Mapping[str, str], program: str = "kiosk.state", zipped: bool = False) -> bytes:
+ALONE = """
+import dataclasses, zlayer_consensus as zc
+
+@dataclasses.dataclass
+class Kiosk(zc.Replicated):
+    @zc.command
+    def sell(self) -> None:
+        import kiosk_helpers
+"""
+
+
+def write(folder: Path, files: Mapping[str, str]) -> None:
     for name, text in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_text(text, encoding="utf-8")
-    place = shutil.make_archive(str(folder), "zip", folder) if zipped else str(folder)
+        (folder / name).write_text(text, encoding="utf-8", errors="surrogateescape")
+
+
+def imported(place: str | Path, program: str) -> Any:
+    """Return the class of a module, and forget that it was imported."""
+    before = sys.modules.pop(program, None)
     try:
-        with patch.object(sys, "path", [place, *sys.path]):
-            return Definition(importlib.import_module(program).Kiosk).source_hash
+        with patch.object(sys, "path", [str(place), *sys.path]):
+            return importlib.import_module(program).Kiosk
     finally:
-        for name in [each for each in sys.modules if each.startswith("kiosk")]:
+        for name in [each for each in sys.modules if each.startswith(("kiosk", program))]:
             del sys.modules[name]
+        sys.modules.update({program: before} if before else {})
+
+
+def source_hash(folder: Path, files: Mapping[str, str], program: str = "kiosk.state", zipped: bool = False) -> bytes:
+    write(folder, files)
+    place = shutil.make_archive(str(folder), "zip", folder) if zipped else folder
+    return Definition(imported(place, program)).source.hash
 
 
 @pytest.mark.parametrize("is_installed", [False, True])
@@ -108,11 +134,63 @@ def test_release_does_not_depend_on_whether_warnings_are_errors(tmp_path: Path) 
         assert source_hash(tmp_path / "lenient", files) == strict
 
 
-@pytest.mark.parametrize("name", ["serve.py", "serve", "serve.v2.py"])
-def test_imports_of_a_script_are_found_whatever_its_name(tmp_path: Path, name: str) -> None:
-    (tmp_path / name).write_text("import models", encoding="utf-8")
-    (tmp_path / "models.py").write_text("RATE = 1", encoding="utf-8")
-    script = ModuleType("__main__")
-    script.__file__ = str(tmp_path / name)
-    script.__loader__ = SourceFileLoader("__main__", script.__file__)
-    assert imported_sources(script) == {"models": "RATE = 1"}
+def as_script(file: Path) -> Any:
+    return runpy.run_path(str(file), run_name="__main__")["Kiosk"]
+
+
+LOADERS: dict[str, Callable[[Path], Any]] = {
+    **dict.fromkeys(["serve.py", "serve", "serve.v2.py"], as_script),
+    "serve.tac": lambda file: loadValueFromFile(str(file), "Kiosk"),
+    "mailbox.py": lambda file: imported(file.parent, "mailbox"),
+    "unregistered.py": lambda file: runpy.run_path(str(file))["Kiosk"],
+}
+
+
+@pytest.mark.parametrize("name", LOADERS)
+def test_file_of_the_class_and_its_imports_make_a_release_however_it_is_loaded(tmp_path: Path, name: str) -> None:
+    files = {name: ALONE, "kiosk_helpers.py": "RATE = 1"}
+    sources = []
+    for at, changed in enumerate([{}, {}, {name: ALONE + "# new"}, {"kiosk_helpers.py": "RATE = 2"}]):
+        write(tmp_path / str(at), files | changed)
+        sources.append(Definition(LOADERS[name](tmp_path / str(at) / name)).source)
+    assert (sources[0], len(set(sources)), sources[0].missing) == (sources[1], 3, ())
+
+
+def test_tac_file_that_only_imports_the_class_is_no_part_of_its_release(tmp_path: Path) -> None:
+    expected = source_hash(tmp_path, FILES | {"serve.tac": "from kiosk.state import Kiosk"})
+    with patch.object(sys, "path", [str(tmp_path), *sys.path]), patch.dict(sys.modules):
+        assert Definition(LOADERS["serve.tac"](tmp_path / "serve.tac")).source.hash == expected
+
+
+@pytest.mark.parametrize("changed", ["kiosk/__init__.py", "kiosk/shop/__init__.py", "kiosk_helpers.py"])
+def test_packages_of_the_class_make_a_release_even_if_no_statement_names_them(tmp_path: Path, changed: str) -> None:
+    files = {"kiosk/__init__.py": "", "kiosk/shop/__init__.py": "", "kiosk/shop/state.py": ALONE}
+    before = source_hash(tmp_path / "before", files, "kiosk.shop.state")
+    assert source_hash(tmp_path / "after", files | {changed: "RATE = 2"}, "kiosk.shop.state") != before
+
+
+def test_files_that_are_replaced_after_the_import_do_not_change_the_release(tmp_path: Path) -> None:
+    expected = source_hash(tmp_path / "untouched", FILES)
+    write(tmp_path / "replaced", FILES)
+    cls = imported(tmp_path / "replaced", "kiosk.state")
+    write(tmp_path / "replaced", dict.fromkeys(FILES, "# new"))
+    assert Definition(cls).source.hash == expected
+
+
+def test_list_of_a_librarys_files_need_not_be_utf_8(tmp_path: Path) -> None:
+    record = "library-1.dist-info/RECORD"
+    latin_1 = FILES | {record: "caf\udce9.txt,,\n" + FILES[record], "kiosk_library.py": "# new"}
+    assert source_hash(tmp_path / "latin-1", latin_1) == source_hash(tmp_path / "plain", FILES)
+
+
+@pytest.mark.parametrize(("is_compiled", "label", "warnings"), [(True, "", 1), (True, "v2", 0), (False, "", 0)])
+def test_node_asks_for_a_label_if_its_class_has_no_source(
+    tmp_path: Path, is_compiled: bool, label: str, warnings: int
+) -> None:
+    write(tmp_path, {"kiosk.py": ALONE})
+    if is_compiled:
+        py_compile.compile(str(tmp_path / "kiosk.py"), str(tmp_path / "kiosk.pyc"))
+        (tmp_path / "kiosk.py").unlink()
+    with capturedLogs() as events, Cluster(imported(tmp_path, "kiosk"), 1, config=ConsensusConfig(release_label=label)):
+        lines = [line for line in map(formatEvent, events) if "no source of Kiosk" in line and "release_label" in line]
+    assert len(lines) == warnings

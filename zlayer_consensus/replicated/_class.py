@@ -22,6 +22,7 @@ from ._listing import change_call
 from ._methods import Method, command
 from ._records import ATTEMPT_LOST, HELD_MS, INVALID_RESULT, LEADER_CHANGED, RETURNED, StoredCall
 from ._running import StoredCalls, Timers, running
+from ._sources import Source, source_of
 
 if TYPE_CHECKING:
     from ..storage import ApplyContext
@@ -52,6 +53,7 @@ class Replicated(Describable):
     __slots__ = ()
     _application_name: ClassVar[str | None]
     _decimal_context: ClassVar[decimal.Context]
+    _zconsensus_source: ClassVar[Source]
     _EMPTY_MIGRATION = "lambda data: None"
     migrations: ClassVar[Mapping[Any, Any]] = {}
 
@@ -71,6 +73,7 @@ class Replicated(Describable):
         for attribute in (*vars(cls), *annotated) if not cls.__module__.startswith("zlayer_consensus.") else ():
             if problem := _problem_with(cls, attribute, attribute in annotated):
                 raise TypeError(f"{cls.__name__}.{attribute} {problem}")
+        cls._zconsensus_source = source_of(cls)
 
     @property
     def context(self) -> ApplyContext:

@@ -45,7 +45,7 @@ class Release:
 
     def __init__(self, definition: Definition, label: str = "") -> None:
         self._definition = definition
-        self.id = f"{definition.declared_hash}-{sha256(definition.source_hash + label.encode()).hexdigest()[:6]}"
+        self.id = f"{definition.declared_hash}-{sha256(definition.source.hash + label.encode()).hexdigest()[:6]}"
         self._key = RELEASE + self.id.encode()
 
     def status(self, records: Records, cluster_id: bytes) -> ReleaseStatus:

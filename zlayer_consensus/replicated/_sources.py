@@ -1,48 +1,91 @@
 """Finds the source of an application's own modules by following its import statements.
 
-Nothing is imported, and ``sys.modules`` is not searched: each program that runs a class must find the same modules.
+Nothing is imported, and ``sys.modules`` is not searched for them: each program that runs a class must find the same modules.
 """
 
 from __future__ import annotations
 
 import ast
+import builtins
 import csv
 import inspect
+import sys
+import traceback
 import warnings
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from hashlib import sha256
 from importlib.util import decode_source, resolve_name
 from itertools import accumulate
 from pathlib import Path
-from types import ModuleType
-from typing import Final
+from tokenize import TokenError
+from typing import Any, Final, NamedTuple
 
 _TOOLKIT: Final = __name__.partition(".")[0]
+_STANDARD_LIBRARY: Final = Path(inspect.__file__).parent
 
 
-def imported_sources(module: ModuleType) -> dict[str, str]:
-    """Return the source of the modules that one imports, directly or not, by their names.
+class Source(NamedTuple):
+    """What is known about the source of a class.
 
-    Only those count that belong to its distribution, and are in the folder that has it or its top-level package. There
-    are none for a module without a file, as in a frozen program.
+    :param hash: covers the names of the class and its bases, their modules, and what these import.
+    :param missing: the names of the classes whose source was not found.
     """
+
+    hash: bytes
+    missing: tuple[str, ...]
+
+
+def source_of(cls: type) -> Source:
+    """Read the source of a class. Call this while it is being defined, because a deploy may replace the files later."""
+    modules = {base: _globals_of(base.__module__) for base in cls.__mro__}
+    bases = [base for base in cls.__mro__ if not _is_of_library(base, modules[base])]
+    sources = {name: _sources_of(each) for name, each in {base.__module__: modules[base] for base in bases}.items()}
+    text = " ".join(base.__qualname__ for base in bases) + "".join(map("".join, sources.values()))
+    missing = [base.__qualname__ for base in dict.fromkeys([cls, *bases]) if not sources.get(base.__module__)]
+    return Source(sha256(text.encode()).digest(), tuple(missing))
+
+
+def _globals_of(module: str) -> Mapping[str, Any]:
+    """Return the variables of a module. A ``.tac`` file has no name, and is only found among the running ones."""
+    running = (frame.f_globals for frame, _ in traceback.walk_stack(None))
+    imported = getattr(sys.modules.get(module), "__dict__", {})
+    return next((each for each in running if each.get("__name__", "builtins") == module), imported)
+
+
+def _is_of_library(base: type, module: Mapping[str, Any]) -> bool:
+    """Return whether a class belongs to Python or the toolkit. A module of the application may be named like one."""
+    package = base.__module__.partition(".")[0]
+    if package in ("builtins", "__main__"):
+        return getattr(builtins, base.__name__, None) is base
+    is_in_library = Path(module.get("__file__") or _STANDARD_LIBRARY).is_relative_to(_STANDARD_LIBRARY)
+    return package == _TOOLKIT or (package in sys.stdlib_module_names and is_in_library)
+
+
+def _sources_of(module: Mapping[str, Any]) -> list[str]:
+    """Return the source of a module, and then that of the modules that it imports, directly or not.
+
+    Only those count that belong to its distribution, and are in the folder that has it or its top-level package. The
+    list is empty for a module without source, as in a frozen program.
+    """
+    path, spec = module.get("__file__") or "", module.get("__spec__")
     # The loader also reads from an archive.
-    path, read = getattr(module, "__file__", None), getattr(module.__loader__, "get_data", None)
-    if path is None or read is None:
-        return {}
-    # A script has no spec, and imports from the folder of its real file.
-    file = Path(path).absolute() if module.__spec__ else Path(path).resolve()
-    start = module.__spec__.name if module.__spec__ else file.stem
-    own_package, root = module.__spec__ and module.__spec__.parent, file.parent
-    for _ in own_package.split(".") if own_package else ():
+    read = getattr(module.get("__loader__"), "get_data", lambda name: Path(name).read_bytes())
+    own_package = (spec and spec.parent) or ""
+    try:
+        source = decode_source(read(path)).removesuffix("\n") + "\n"
+        names = _imported_names(source, own_package)
+    except (OSError, SyntaxError, ValueError):  # it has no file, or is compiled
+        return []
+    # A script has no spec, and imports from the folder of its real file, whose name need not be that of a module.
+    file = Path(path).absolute() if spec else Path(path).resolve()
+    start, root = spec.name if spec else file.stem, file.parent
+    packages = list(accumulate(own_package.split("."), "{}.{}".format)) if own_package else []
+    for _ in packages:
         root = root.parent
     is_own = _own_files(root, file.relative_to(root).as_posix())
-    # The name of a script's file need not be that of a module.
-    try:
-        unread = list(_imported_names(decode_source(read(path)), own_package or "") - {start})
-    except (SyntaxError, ValueError):  # it is compiled
-        return {}
+    unread = list(names.union(packages) - {start})
     sources, seen = {}, {start, *unread}
     while unread:
         name, star, _ = unread.pop().partition(".*")
@@ -55,23 +98,28 @@ def imported_sources(module: ModuleType) -> dict[str, str]:
                     seen |= found
                     unread += found
                     break
-    return {name: sources[name] for name in sorted(sources)}
+    return [source, *(sources[name] for name in sorted(sources))]
 
 
+@lru_cache(16)
 def _own_files(root: Path, own: str) -> Callable[[str], bool]:
     """Return a function that says whether a file is of the same distribution as ``own``. Paths are relative to root."""
-    from importlib.metadata import distributions  # slow to import, and clients do not need it
+    from importlib.metadata import distributions  # slow to import
 
     foreign: set[str] = set()
     for each in distributions(path=[str(root)]):
-        files = {row[0] for row in csv.reader((each.read_text("RECORD") or "").splitlines()) if row}
+        try:
+            record = each.read_text("RECORD") or ""
+        except UnicodeDecodeError as error:
+            record = error.object.decode(errors="replace")
+        files = {row[0] for row in csv.reader(record.splitlines()) if row}
         if own in files:
             return files.__contains__
         foreign |= files
     return lambda file: file not in foreign
 
 
-@lru_cache(128)
+@lru_cache(512)
 def _imported_names(source: str, package: str, with_all: bool = False) -> frozenset[str]:
     """Return the full names that a module imports, other than those of the toolkit. Not all of them are modules.
 
@@ -102,7 +150,7 @@ def syntax_of(function: object, names: Container[str]) -> Iterator[ast.AST]:
     """Yield the syntax of a function, unless it uses none of these names. Most do not, and parsing takes time."""
     function = inspect.unwrap(function) if inspect.isfunction(function) else None
     if inspect.isfunction(function) and any(each in names for each in function.__code__.co_names):
-        with suppress(OSError, SyntaxError):
+        with suppress(OSError, SyntaxError, TokenError):  # the file may have been replaced
             yield from ast.walk(_parse("if True:\n" + inspect.getsource(function)))  # a method is indented
 
 
