@@ -20,12 +20,12 @@ class Leases(zc.Replicated):
         holder, token = self.leases.get(name, (owner, self.last_token + 1))
         if holder != owner:
             return None
-        self.timers.set(Leases._expire(name), after=seconds)
+        self.timers.set(Leases._expire_lease(name), after=seconds)
         self.leases[name], self.last_token = (owner, token), max(token, self.last_token)
         return token
 
     @zc.command
-    def _expire(self, name: str) -> None:
+    def _expire_lease(self, name: str) -> None:  # a subclass might override a plain _expire by accident
         del self.leases[name]
 
     def check_token(self, name: str, token: int) -> None:
@@ -34,6 +34,7 @@ class Leases(zc.Replicated):
 
     def on_new_cluster(self) -> None:
         """Skip the tokens that the old cluster may have issued after its backup."""
+        super().on_new_cluster()
         self.last_token = max(self.last_token, self.context.time_ms * 1000)
 
 

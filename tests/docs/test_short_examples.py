@@ -7,6 +7,7 @@ import io
 import re
 import runpy
 import textwrap
+from dataclasses import dataclass
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -20,7 +21,7 @@ from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.web.fake_cluster import ClientTestCase
-from zlayer_consensus import Application, errors
+from zlayer_consensus import Application, command, errors
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
 
@@ -120,6 +121,16 @@ class LeasesExampleTests(SynchronousTestCase):
                 self.assertEqual(cluster.propose(acquire("plan", "anna", 30)), first)
             cluster.skip(31)
             self.assertEqual(cluster.propose(acquire("plan", "bert", 30)), first + 2)
+
+    def test_lease_ends_although_the_application_has_an_expiry_of_its_own(self) -> None:
+        def _expire(self: Any, name: str) -> None:
+            pass
+
+        application: Any = dataclass(type("App", (self.documents,), {"_expire": command(_expire)}))
+        with Cluster(application) as cluster:
+            cluster.propose(application.acquire("plan", "anna", 30))
+            cluster.skip(31)
+            self.assertIsNotNone(cluster.propose(application.acquire("plan", "bert", 30)))
 
     def test_document_is_saved_only_with_the_token_of_its_current_lease(self) -> None:
         documents = self.documents

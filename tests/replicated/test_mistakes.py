@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from dataclasses import dataclass, field, make_dataclass
 from pathlib import Path
 from types import SimpleNamespace
@@ -109,3 +110,59 @@ def test_method_that_proposes_through_a_client_fails_before_that_connects(with_a
         with pytest.raises(zc.CallFailed, match=r"cannot propose.*self\.NAME"):
             cluster.propose(Board.propose_another())
     NODES.clear()
+
+
+def part(name: str, **members: Any) -> Any:
+    return dataclass(type(name, (zc.Replicated,), members))
+
+
+def expire() -> Any:
+    def _expire(self: Any) -> None:
+        pass
+
+    return zc.command(_expire)
+
+
+MEMBERS: dict[str, Any] = {
+    "_expire": lambda: {"_expire": expire()},
+    "items": lambda: {"__annotations__": {"items": dict[str, int]}, "items": field(default_factory=dict)},
+    "last_id": lambda: {"__annotations__": {"last_id": int}, "last_id": 0},
+    "helper": lambda: {"helper": lambda self: None},
+    "on_new_cluster": lambda: {"on_new_cluster": lambda self: None},
+    "LIMIT": lambda: {"LIMIT": object()},
+}
+
+
+@pytest.mark.parametrize("name", MEMBERS)
+def test_name_that_unrelated_bases_declare_is_refused_unless_the_class_defines_it(name: str) -> None:
+    bases = part("Leases", **MEMBERS[name]()), part("Sessions", **MEMBERS[name]())
+    with pytest.raises(TypeError, match=f"App inherits {name} from both Leases and Sessions.*rename"):
+        type("App", bases, {})
+    decided = dataclass(type("App", bases, MEMBERS[name]()))
+    zc.Application(dataclass(type("Later", (decided, bases[1]), {})))
+
+
+def test_bases_may_share_what_they_inherit_override_require_or_merge() -> None:
+    @dataclass
+    class Base(zc.Replicated):
+        LIMIT = 3
+        count: int = 0
+        _expire = expire()
+
+    class Requires(ABC):
+        count: int
+        LIMIT = 3
+
+        @abstractmethod
+        def helper(self) -> None: ...
+
+        def on_new_cluster(self) -> None:
+            pass
+
+    members = {"migrations": {"one": lambda data: None}, "helper": lambda self: None, "_expire": expire()}
+    one: Any = dataclass(type("One", (Base,), members))
+    other: Any = dataclass(type("Other", (Base,), {"migrations": {"other": lambda data: None}, "_expire": expire()}))
+    with pytest.raises(TypeError, match="on_new_cluster from both Replicated and Requires"):
+        type("App", (one, other, Requires), {})
+    del Requires.on_new_cluster
+    zc.Application(dataclass(type("App", (one, other, Requires), {})))

@@ -7,7 +7,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import Field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Protocol, Self
 
 from .._encoding.annotations import annotations_of
 from .._encoding.method_calls import OWN_PREFIX
@@ -16,7 +16,7 @@ from .._encoding.raft_types import Describable
 from .._util.addresses import name_rule
 from .._util.functions import check_function
 from ..errors import DomainError
-from ._definition import Definition, check_fields, definition_of, mark_constants
+from ._definition import Definition, check_fields, declared_fields, definition_of, mark_constants
 from ._index import Index
 from ._listing import change_call
 from ._methods import Method, command
@@ -30,13 +30,16 @@ if TYPE_CHECKING:
 _RESERVED: Final = ("context", "timers", "db")
 _ATTRIBUTE: Final = re.compile(r"(?!_application_name$|_decimal_context$|_abc_|migrations$)_?[a-z]\w*")
 """The name of what may be meant as a field, and not as a constant."""
+_OF_EVERY_CLASS: Final = re.compile(r"__|_abc_|_is_(runtime_)?protocol$|migrations$")
+"""The names that Python gives to any class, and ``migrations``, which are merged."""
 
 
 class Replicated(Describable):
     """The base class of an application: a dataclass or an attrs class whose fields are the replicated state.
 
     Its methods with :func:`command` change the state, and those with :func:`query` read it, and those with
-    :func:`task` call the outside world. Methods and fields can be inherited.
+    :func:`task` call the outside world. Methods and fields can be inherited. If unrelated bases declare the same name,
+    the class has to define it itself.
 
     Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
     lists. Pass the class itself wherever an :class:`~zlayer_consensus.Application` is expected.
@@ -74,6 +77,7 @@ class Replicated(Describable):
             if problem := _problem_with(cls, attribute, attribute in annotated):
                 raise TypeError(f"{cls.__name__}.{attribute} {problem}")
         cls._zconsensus_source = source_of(cls)
+        _check_bases(cls)
 
     @property
     def context(self) -> ApplyContext:
@@ -176,6 +180,32 @@ class Replicated(Describable):
         from ._fields import FieldsMachine
 
         return FieldsMachine(definition_of(cls))
+
+
+def _check_bases(cls: type) -> None:
+    """Refuse unrelated bases that declare the same name. The code of one would use the method or field of the other."""
+    declared = {base: _declarations(base, is_decorated=base is cls) for base in cls.__mro__}
+    own_bases = [base for base in declared if not base.__module__.startswith("zlayer_consensus.")]
+    for base in own_bases:
+        for name, value in declared[base].items():
+            first = next(each for each in declared if name in declared[each])
+            # They are related if one overrides the other, or both override the same.
+            shared = set(own_bases).intersection(first.__mro__, base.__mro__)
+            if not any(name in declared[each] for each in shared) and value is not declared[first][name]:
+                raise TypeError(
+                    f"{cls.__name__} inherits {name} from both {first.__name__} and {base.__name__}, and one would "
+                    f"hide the other; rename one of them, or define {name} in {cls.__name__}"
+                )
+
+
+def _declarations(cls: type, is_decorated: bool) -> dict[str, object]:
+    """Return what the body of a class declares, and does not just require of others. Each field has a unique value."""
+    if Protocol in cls.__bases__:
+        return {}
+    members = {name: each for name, each in vars(cls).items() if not getattr(each, "__isabstractmethod__", False)}
+    if is_decorated or "__dataclass_fields__" in members or "__attrs_attrs__" in members:
+        members |= {name: object() for name in declared_fields(cls) if name in annotations_of(cls)}
+    return {name: each for name, each in members.items() if not _OF_EVERY_CLASS.match(name)}
 
 
 def _problem_with(cls: type, name: str, is_annotated: bool) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
+from copy import copy
 from dataclasses import dataclass, field
 from functools import cache
 from math import inf
@@ -99,6 +100,8 @@ def release(base: type, *traits: Any) -> Any:
         members |= {"__annotations__": {"amounts": dict[str, float]}, "amounts": field(default_factory=dict)}
     title = "_".join(getattr(each, "__name__", each) for each in (base, *traits))
     bases = (*(each for each in traits if isinstance(each, type)), base)
+    for trait in bases[:-1]:  # the class has to say which of two unrelated methods it means
+        members |= {name: copy(each) for name, each in vars(trait).items() if name[0] != "_" and hasattr(base, name)}
     made: Any = type(title, bases, members, name="account")
     return dataclass(made) if base is Fields else made
 
