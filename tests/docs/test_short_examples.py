@@ -105,6 +105,29 @@ class ErrorHandlersOfExamplesTests(SynchronousTestCase):
                 self.assertEqual(self.status_for(example(name).app, error), status, (name, error))
 
 
+class IndexesPageTests(SynchronousTestCase):
+    def test_pages_of_cards_are_json_arrays_whose_order_javascript_keeps(self) -> None:
+        page = next(DOCS.rglob("indexes.rst")).read_text(encoding="utf-8")
+        code = re.findall(r"(?m)^\.\. code-block:: python\n((?:\n|   .*\n)+)", page)[0]
+        names: dict[str, Any] = {}
+        exec(
+            compile(textwrap.dedent(code).replace("limit=50", "limit=3"), "indexes.rst", "exec", dont_inherit=True),
+            names,
+        )
+        board = names["Board"]
+
+        def newest(after: int | None) -> Any:
+            call = board.newest("plans", after)
+            return Application(board).types.result_codec(call).to_json(cluster.query(call))
+
+        with Cluster(board, 1) as cluster:
+            for number in range(1, 8):
+                cluster.propose(board.add(names["Card"]("plans", str(number))))
+            first = newest(None)
+            pages = [[card["title"] for _, card in each] for each in (first, newest(first[-1][0]))]
+        self.assertEqual(pages, [["7", "6", "5"], ["4", "3", "2"]])
+
+
 class LeasesExampleTests(SynchronousTestCase):
     def setUp(self) -> None:
         program = example("leases")
