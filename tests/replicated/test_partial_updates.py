@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from typing import Any
 from uuid import UUID, uuid4
 
@@ -103,6 +103,44 @@ def test_set_fields_tell_live_queries_apart_but_not_timers() -> None:
         assert [each.results for each in followers] == [[{"key": key}], [{"key": key, "admin": False}]]
         cluster.propose(Users.later(one))
         assert cluster.propose(Users.cancel(other))
+
+
+class Small(BaseModel):
+    admin: bool = False
+    mail: str | None = None
+    key: UUID | None = None
+
+
+@dataclass
+class Kept(zc.Replicated):
+    models: list[Small] = field(default_factory=list)
+    dumps: list[dict[str, Any]] = field(default_factory=list)
+
+    @zc.command
+    def later(self, patch: Small) -> None:
+        self.timers.set(Kept._keep_model(patch), after=60)
+        self.timers.set(Kept._keep_dump(patch.model_dump(exclude_unset=True)), after=60)
+
+    @zc.command
+    def _keep_model(self, patch: Small) -> None:
+        self.models.append(patch)
+
+    @zc.command
+    def _keep_dump(self, patch: dict[str, Any]) -> None:
+        self.dumps.append(patch)
+
+    @zc.query
+    def kept(self) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]:
+        return [each.model_dump(exclude_unset=True) for each in self.models], self.dumps
+
+
+def test_patch_is_kept_in_a_timer_or_a_field_only_as_its_dump() -> None:
+    patches: list[dict[str, Any]] = [{"admin": False}, {"mail": None}, {"key": uuid4()}]
+    with Cluster(Kept) as cluster:
+        for each in patches:
+            cluster.propose(Kept.later(Small(**each)))
+        cluster.skip(61)
+        assert cluster.at(cluster.wait_for_leader() % 3 + 1).query(Kept.kept()) == ([{}, patches[2]], patches)
 
 
 def test_other_default_of_the_caller_or_a_field_that_it_lacks_does_not_count_as_set() -> None:
