@@ -178,8 +178,12 @@ def test_board_stays_live_through_leader_failure_and_site_restart_until_access_e
     anna.click("[value=false]")
     bert.shows("no access", but_not="secret")
     ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
-    wait_for(lambda: sum(map(live_queries, ports)) == 3)  # two for anna, and that of the command line
     anna.shows("card 8")
+    wait_for(lambda: sum(map(live_queries, ports)) == 3)  # two for anna, and that of the command line
+    for _ in range(6):  # as many as a browser has connections to a site
+        last = _Tab(page, page.current_url).shows("card 8")
+    last.submit(text="in the seventh tab")
+    anna.shows("in the seventh tab")
     page.get("about:blank")
     wait_for(lambda: sum(map(live_queries, ports)) == 1)
     page.get(f"http://127.0.0.1:{max(ports, key=live_queries)}/ui/")

@@ -409,6 +409,12 @@ const login = follow({
     const summary = `${cause}. This page reconnects as soon as possible.`;
     showHealth({ health: "unknown", verdict: "Not connected", summary, remarks: [] }, find("cluster").textContent);
   },
+  paused() {
+    document.body.dataset.live = "no";
+    write(find("source-text"), "Paused");
+    // The tab's title has the verdict, which must not outlast what is known.
+    showHealth({ health: "unknown", verdict: "Paused", summary: "", remarks: [] }, find("cluster").textContent);
+  },
   login(refused) {
     find("login").hidden = false;
     find("health").hidden = true;

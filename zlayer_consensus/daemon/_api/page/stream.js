@@ -4,6 +4,8 @@ const SILENCE_MS = 6000; // a state comes every second
 const PAUSE_MS = 1000;
 const TOKEN = "token";
 
+const visibilityChange = () => new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+
 /** The header with the token that the user has entered, if any. */
 export function authorization() {
   const token = sessionStorage.getItem(TOKEN);
@@ -13,10 +15,11 @@ export function authorization() {
 export const forgetToken = () => sessionStorage.removeItem(TOKEN);
 
 /**
- * Follow the cluster.
+ * Follow the cluster while the tab is visible. A browser opens only six connections to a site, for all its tabs.
  *
  * Callbacks: on.message(event, data) for each message; on.live(address) when a node serves the stream;
  * on.lost(reason) when none does, with a node's error message if there was one;
+ * on.paused() when the tab was hidden;
  * on.login(refused) when a token is needed, with whether one was refused. Returns a function that takes the token.
  */
 export function follow(on) {
@@ -28,11 +31,15 @@ export function follow(on) {
 
   const others = () => members.map((address) => new URL(`${location.protocol}//${address}/v1/events`));
 
-  /** Watch at one node until that ends; returns "login", "served" or "failed". */
+  /** Watch at one node until that ends; returns "login", "served", "hidden" or "failed". */
   async function watch(url) {
     const giveUp = new AbortController();
     let timer = setTimeout(() => giveUp.abort(), SILENCE_MS);
     let outcome = "failed";
+    document.onvisibilitychange = () => {
+      outcome = "hidden";
+      giveUp.abort();
+    };
     try {
       const response = await fetch(url, {
         headers: { ...authorization(), ...(url !== home && { "X-ZLayer-Cluster": cluster }) },
@@ -62,6 +69,7 @@ export function follow(on) {
       // The browser's console has the reason.
     } finally {
       clearTimeout(timer);
+      document.onvisibilitychange = null;
     }
     return outcome;
   }
@@ -80,6 +88,7 @@ export function follow(on) {
   async function run() {
     let tried = [];
     for (;;) {
+      while (document.hidden) await visibilityChange();
       const url = [home, ...others()].find((each) => !tried.includes(each.href));
       if (!url) {
         on.lost(reason);
@@ -89,7 +98,9 @@ export function follow(on) {
         continue;
       }
       const outcome = await watch(url);
-      if (outcome === "login") {
+      if (outcome === "hidden") {
+        on.paused();
+      } else if (outcome === "login") {
         on.login(sessionStorage.getItem(TOKEN) !== null);
         await new Promise((resolve) => (wake = resolve));
       } else {
