@@ -23,11 +23,14 @@ class Seats:
         return len(self.owners)
 
     def snapshot(self, version):
-        return iter([json.dumps([self.owners, self.refused]).encode()])
+        """The size of a chunk is limited, so each has only some seats. The copy keeps later sales out of them."""
+        seats = list(self.owners.items())
+        parts = [self.refused, *(seats[start : start + 100] for start in range(0, len(seats), 100))]
+        return (json.dumps(part).encode() for part in parts)
 
     async def restore(self, chunks):
-        data = b"".join([chunk async for chunk in chunks])
-        self.owners, self.refused = json.loads(data)
+        refused, *parts = [json.loads(chunk) async for chunk in chunks]
+        self.owners, self.refused = {seat: owner for part in parts for seat, owner in part}, refused
 
 
 def buy(random, client):

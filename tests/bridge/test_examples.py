@@ -180,9 +180,8 @@ def test_board_stays_live_through_leader_failure_and_site_restart_until_access_e
     ports = [at for at, node in zip(deployment.client_ports, deployment.nodes, strict=True) if node.poll() is None]
     anna.shows("card 8")
     wait_for(lambda: sum(map(live_queries, ports)) == 3)  # two for anna, and that of the command line
-    for _ in range(6):  # as many as a browser has connections to a site
-        last = _Tab(page, page.current_url).shows("card 8")
-    last.submit(text="in the seventh tab")
+    tabs = [_Tab(page, page.current_url).shows("card 8") for _ in range(6)]  # a browser has six connections to a site
+    tabs[-1].submit(text="in the seventh tab")
     anna.shows("in the seventh tab")
     page.get("about:blank")
     wait_for(lambda: sum(map(live_queries, ports)) == 1)

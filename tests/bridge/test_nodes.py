@@ -23,6 +23,7 @@ from zope.interface import implementer
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.kv.drivers import in_thread
+from tests.kits.real_nodes.deployment import wait_for
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import aio, blocking, errors, kv
 from zlayer_consensus._bridge import node as bridge
@@ -134,6 +135,14 @@ async def write_when_awaited(_chunk: bytes) -> None:
 def test_backup_refuses_a_coroutine_function_which_would_write_nothing(node: blocking.Node) -> None:
     with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
         node.backup(write_when_awaited)
+    with pytest.raises(TypeError, match="on_chunk has returned a coroutine"):
+        node.backup(lambda chunk: write_when_awaited(chunk))
+
+
+def test_work_that_returns_a_coroutine_is_reported(node: blocking.Node) -> None:
+    end = node.while_leader(lambda *_: write_when_awaited(b""))
+    wait_for(lambda: any("has returned a coroutine" in each.text for each in node.status().problems))
+    end()
 
 
 def test_backup_of_an_asyncio_node_refuses_a_coroutine_function(tmp_path: Path) -> None:
@@ -141,6 +150,8 @@ def test_backup_of_an_asyncio_node_refuses_a_coroutine_function(tmp_path: Path) 
         async with aio.Node(1, members(), tmp_path, ITEMS, config=CONFIG) as node:
             with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
                 await node.backup(write_when_awaited)
+            with pytest.raises(TypeError, match="on_chunk has returned a coroutine"):
+                await node.backup(lambda chunk: write_when_awaited(chunk))
 
     asyncio.run(save())
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from asyncio import sleep
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -88,6 +89,18 @@ class NewClusterTests(SynchronousTestCase):
         self.assertIsInstance(error, ApplyFailed)
         self.assertIn("the start of a new cluster", str(error))
         self.flushLoggedErrors(KeyError, ApplyFailed)
+
+    def test_on_new_cluster_that_returns_a_coroutine_stops_node(self) -> None:
+        @implementer(INewCluster)
+        class Broken(ChunkedMachine):
+            def on_new_cluster(self, context: ApplyContext) -> Any:
+                return sleep(0)
+
+        restore(self.cluster, back_up(self.cluster, self.start_cluster(1)), 1, time_ms=77)
+        self.machine = Broken
+        error = self.cluster.result(self.cluster.make(1).when_stopped())
+        self.assertIn("on_new_cluster has returned a coroutine", str(error))
+        self.flushLoggedErrors(TypeError, ApplyFailed)
 
     def test_on_new_cluster_with_wrong_signature_is_refused_when_state_machine_is_created(self) -> None:
         @implementer(INewCluster)

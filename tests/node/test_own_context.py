@@ -105,7 +105,9 @@ class Recording(ChunkedMachine):
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
         self.record("snapshot")
-        return (self.record("a chunk") or chunk for chunk in super().snapshot(version))  # type: ignore[func-returns-value]
+        for chunk in super().snapshot(version):
+            yield chunk
+            self.record("a chunk")
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         await super().restore(chunks)

@@ -122,6 +122,14 @@ def test_on_new_cluster_fails_if_it_catches_the_error_of_an_inner_command_that_h
         Member(Restored, Member(Fields), leads=False).lead(b"another cluster")
 
 
+def test_on_new_cluster_fails_if_it_is_a_coroutine_function() -> None:
+    async def on_new_cluster(self: Fields) -> None:
+        self.n += 1
+
+    with pytest.raises(TypeError, match="on_new_cluster has returned a coroutine"):
+        Member(type("Fields", (Fields,), {"on_new_cluster": on_new_cluster}), Member(Fields), leads=False).lead(b"new")
+
+
 @pytest.fixture
 def cluster() -> Iterator[Cluster]:
     with Cluster[Any, Any, Any](Tables, 1) as made:

@@ -138,7 +138,7 @@ def test_name_that_unrelated_bases_declare_is_refused_unless_the_class_defines_i
     bases = part("Leases", **MEMBERS[name]()), part("Sessions", **MEMBERS[name]())
     with pytest.raises(TypeError, match=f"App inherits {name} from both Leases and Sessions.*rename"):
         type("App", bases, {})
-    decided = dataclass(type("App", bases, MEMBERS[name]()))
+    decided: Any = dataclass(type("App", bases, MEMBERS[name]()))
     zc.Application(dataclass(type("Later", (decided, bases[1]), {})))
 
 
@@ -157,7 +157,7 @@ def test_bases_may_share_what_they_inherit_override_require_or_merge() -> None:
         def helper(self) -> None: ...
 
         def on_new_cluster(self) -> None:
-            pass
+            self.count = 0
 
     members = {"migrations": {"one": lambda data: None}, "helper": lambda self: None, "_expire": expire()}
     one: Any = dataclass(type("One", (Base,), members))

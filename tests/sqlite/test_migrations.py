@@ -100,6 +100,10 @@ class MigrationTests(MachineTestCase):
             self.deploy(trigger=f"CREATE TRIGGER g AFTER {event} ON t BEGIN SELECT {value}; END")
             self.assertIn("the trigger g cannot run", self.error())
 
+    def test_migration_fails_if_it_returns_statements_that_would_never_run(self) -> None:
+        self.deploy(fill=lambda db, _context: (db.execute("INSERT INTO t VALUES (?, 1)", [each]) for each in (1, 2)))
+        self.assertRegex(self.error(), "migration fill.* has returned a generator")
+
     def test_broken_foreign_key_fails_all_pending_migrations(self) -> None:
         self.deploy(parent="INSERT INTO t VALUES (1, 1)", child="INSERT INTO child VALUES (7)")
         self.assertRegex(self.error(), "parent, child: .*row 1 of child refers to a row that is missing in t")

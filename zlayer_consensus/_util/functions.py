@@ -5,7 +5,10 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable
-from typing import Any
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any, Final
+
+_NOT_STARTED: Final = {CoroutineType: "a coroutine", GeneratorType: "a generator", AsyncGeneratorType: "a generator"}
 
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
@@ -31,6 +34,26 @@ def check_function(name: str, function: Any, *parameters: str) -> None:
         raise TypeError(f"{wanted}, not {function!r}") from None
     except ValueError:  # a built-in function may have no signature
         pass
+
+
+def check_has_run(name: str, result: object) -> None:
+    """Refuse the result of a function such as ``lambda: work()``, if ``work`` is a coroutine function or a generator.
+
+    :raises TypeError: if it is a coroutine or a generator, which nobody would run.
+    """
+    if type(result) in _NOT_STARTED:
+        if isinstance(result, CoroutineType):
+            result.close()  # or Python would add a warning
+        raise TypeError(f"{name} has returned {_NOT_STARTED[type(result)]}, which would never run")
+
+
+def checked_consumer(on_chunk: Callable[[bytes], object]) -> Callable[[bytes], None]:
+    """Return a function that passes a chunk of a backup on, and fails if the chunk would be dropped.
+
+    :raises TypeError: as :func:`check_function` does.
+    """
+    check_function("on_chunk", on_chunk, "chunk")
+    return lambda chunk: check_has_run("on_chunk", on_chunk(chunk))
 
 
 def named_like(original: Callable[..., object], method: Any, returns: str = "") -> Callable[..., Any]:

@@ -10,7 +10,7 @@ from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from .._util.functions import check_function
+from .._util.functions import checked_consumer
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
@@ -127,7 +127,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
 
         ``on_chunk`` runs in the caller's event loop, so it does not delay the node.
         """
-        check_function("on_chunk", on_chunk, "chunk")
+        on_chunk = checked_consumer(on_chunk)
         opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)
         backup = await self._reactor.acall(opening, undo=BackupReader.close)
         try:

@@ -12,7 +12,7 @@ from .._bridge.methods import Proxy, bind, blocking_method
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from .._util.functions import check_function
+from .._util.functions import check_has_run, checked_consumer
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
@@ -144,7 +144,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
 
         ``on_chunk`` runs in the caller's thread, so it does not delay the node.
         """
-        check_function("on_chunk", on_chunk, "chunk")
+        on_chunk = checked_consumer(on_chunk)
         opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)
         backup = self._reactor.call(opening, undo=BackupReader.close)
         try:
@@ -176,7 +176,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
 
         def run(leadership: Leadership[Request, Response], report: Report) -> None:
             try:
-                work(self, leadership)
+                check_has_run("the work", work(self, leadership))
             except BaseException as error:  # the node logs it
                 report(error)
             else:

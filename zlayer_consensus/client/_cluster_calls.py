@@ -12,7 +12,7 @@ from .._callers import waiting
 from .._callers.retries import is_temporary, retry_delays
 from .._callers.timeouts import check_timeout
 from .._member_calls import check_member, check_role
-from .._util.functions import check_function
+from .._util.functions import checked_consumer
 from ..errors import ConsensusError, DeadlineExceeded
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
@@ -171,7 +171,7 @@ class ClusterCalls:
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
-        check_function("on_chunk", on_chunk, "chunk")
+        on_chunk = checked_consumer(on_chunk)
         target = "/v1/backup" + _query(stale="yes" if stale else None)
         request = Request("GET", target, is_long=True, required_header=_INDEX_HEADER)
         return await self.send(request, timeout, Retry.NEVER, _index_of, on_chunk)

@@ -5,6 +5,7 @@ from ._codec import decode_response as decode_response
 from ._codec import encode_reply as encode_reply
 from ._codec import encode_request as encode_request
 from ._codec import PROTOCOL_VERSION as PROTOCOL_VERSION
+from ._endpoints import ENDPOINT_OF as ENDPOINT_OF
 from ._endpoints import MAX_BODY_BYTES as MAX_BODY_BYTES
 from ._endpoints import request_limits as request_limits
 from ._errors import decode_forwarded_error as decode_forwarded_error

@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 
 from .._callers.timeouts import check_timeout
 from .._member_calls import MemberCalls, check_member, check_role
-from .._util.functions import check_function
+from .._util.functions import checked_consumer
 from ..errors import (
     DeadlineExceeded,
 )
@@ -266,10 +266,10 @@ class Administration(MemberCalls):
         """
 
         async def save(_parts: Parts) -> int:
-            check_function("on_chunk", on_chunk, "chunk")
+            consume = checked_consumer(on_chunk)
             with closing(await self.serving.open_backup(stale=stale, timeout=timeout, forward=forward)) as backup:
                 while chunk := await backup.read():
-                    on_chunk(chunk)
+                    consume(chunk)
                     await deferLater(self._runtime.clock, 0)  # a store in memory never makes this loop wait
                 return backup.index
 

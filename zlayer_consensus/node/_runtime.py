@@ -25,12 +25,14 @@ from ..raft import Membership, RaftCore
 from ..status import Status
 from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, verify_machine
 from ._application._application import Application
+from ._base._checked import checked
 from ._base._context import ChunkSizes, NodeContext
 from ._base._events import RecentEvents
 from ._base._lifecycle import Lifecycle
 from ._base._local_member import LocalMember
 from ._base._observers import Observers
 from ._base._slow_functions import SlowFunctions
+from ._base._waits import CHECK_SECONDS
 from ._base._workers import Worker, workers_for
 from ._health._loop_lag import LoopProbe
 from ._health._watchdog import Watchdog
@@ -119,10 +121,13 @@ class Runtime:
         self._watchdog = Watchdog(self.node, reactor, self._probe)
 
     async def _start(self) -> None:
-        node, me, log_store, store = self.node, self.me, self.log_store, self.store
+        node, me = self.node, self.me
+        log_store, store, network = checked(node, self.log_store, self.store, self.network)
         self._opened = True
         self._probe.start()
         self._watchdog.start()
+        self.lifecycle.waits.check()
+        self.lifecycle.background_tasks.repeat("checking waits", self.lifecycle.waits.check, CHECK_SECONDS)
         configured = me.node_id
         recovered = await recover(configured, log_store, store, me.given_name)
         me.update(log_store.identity)
@@ -164,7 +169,7 @@ class Runtime:
             core,
             log_store=log_store,
             store=store,
-            network=self.network,
+            network=network,
             make_processor=make_processor,
             recovered=recovered,
             run_ids=run_ids,

@@ -1,6 +1,6 @@
 """Finds the source of an application's own modules by following its import statements.
 
-Nothing is imported, and ``sys.modules`` is not searched for them: each program that runs a class must find the same modules.
+Nothing is imported, and ``sys.modules`` is not searched: each program that runs a class must find the same modules.
 """
 
 from __future__ import annotations

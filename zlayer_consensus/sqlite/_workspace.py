@@ -15,6 +15,7 @@ from math import inf
 from secrets import token_hex
 from typing import Any, Final, NoReturn, TypeVar
 
+from .._util.functions import check_has_run
 from .._util.threads import Interrupted, application_frames
 from ..errors import StorageFull
 from ..node import MAX_ENTRY_BYTES, ChangesTooLarge, describe
@@ -342,7 +343,7 @@ class DatabaseWorkspace:
         def run(db: Database) -> None:
             nonlocal where
             if not isinstance(migration, str):
-                migration(db, calls.context)
+                check_has_run("it", migration(db, calls.context))
                 return
             for line, statement in statements_of(migration):
                 where = f"migration {name}, line {line}"

@@ -175,10 +175,13 @@ class IStateMachine(Interface):
     def snapshot(version: int) -> Iterator[Any]:
         """Return an iterator over the state as of this call, in chunks of at most a few hundred KiB (``bytes``).
 
-        The node consumes it in slices while ``apply`` continues; later changes must not appear in it. If the next chunk
-        is not ready, for example because a thread produces it, the iterator may yield a Deferred instead. The node
-        continues to iterate when that has fired. If the snapshot is abandoned, the node calls the iterator's ``close``,
-        if it has one.
+        The node takes the first chunk at once, and the others in slices while ``apply`` continues; later changes must
+        not appear in them. If the next chunk is not ready, for example because a thread produces it, the iterator may
+        yield a Deferred first. That has to fire with None; the node then continues to iterate. If the snapshot is
+        abandoned, the node calls the iterator's ``close``, if it has one.
+
+        Anything else, an exception, or **a chunk of more than 16 777 208 bytes** (almost 16 MiB) fails the snapshot.
+        The node then reports ``snapshot_failed``, keeps its log, and goes on.
 
         :param version: the version of the application that the cluster is using. That version must be able to restore
             the snapshot: it may be sent to a member that is not upgraded yet, or read after a rollback.

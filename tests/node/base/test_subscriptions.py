@@ -13,7 +13,6 @@ from tests.kits.simulated_nodes.node_cluster import (
     NodeCluster,
     NodeTestCase,
     failing_tasks,
-    parts,
     propose_all,
 )
 from zlayer_consensus import (
@@ -49,7 +48,7 @@ class ReactingTestCase(NodeTestCase):
 
     def restart(self, node: ConsensusNode, before_start: Any) -> ConsensusNode:
         """Restart a node with its snapshots; call a function with the new node before it starts."""
-        store, start = parts(node).store, ConsensusNode.start
+        store, start = node._runtime.store, ConsensusNode.start
         assert isinstance(store, MemStateMachine)
         self.cluster.stop(node.node_id)
         patch = self.patch(ConsensusNode, "start", lambda new: (before_start(new), start(new))[1])

@@ -133,8 +133,8 @@ class SnapshotMethodErrorTests(SynchronousTestCase):
         for snapshot, problem in (
             (lambda: 1 / 0, "ZeroDivisionError: division by zero"),
             (later, "MemoryError"),
-            (lambda: iter(["text"]), "TypeError: a chunk is of type str, not bytes"),
-            (lambda: None, "TypeError: 'NoneType' object is not iterable"),
+            (lambda: iter(["text"]), "TypeError: snapshot has yielded a chunk of type str, not bytes"),
+            (lambda: None, "TypeError: snapshot has returned NoneType, not an iterator"),
         ):
             with self.subTest(problem):
                 error, stopped = self.failure(snapshot)

@@ -244,13 +244,13 @@ class SnapshotTests(NodeTestCase):
         cluster.leader()
         self.assertEqual(cluster.nodes[1].machine.state, {"a": 1, "b": 2})
 
-    def test_snapshot_abandoned_before_first_chunk_closes_its_iterator(self) -> None:
+    def test_snapshot_abandoned_before_any_write_closes_its_iterator(self) -> None:
         """The state machine can then release what it holds for the snapshot."""
         closed: list[object] = []
 
         class Iterating(Iterator[bytes]):
             def __next__(self) -> bytes:
-                raise AssertionError("it was given up")
+                return b"a chunk"
 
             def close(self) -> None:
                 closed.append(self)

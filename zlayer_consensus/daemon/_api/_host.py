@@ -17,6 +17,7 @@ from ..._config.clients import Clients
 from ..._config.consensus import ConsensusConfig
 from ..._encoding.raft_types import Request, Response, State
 from ..._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
+from ..._util.functions import check_has_run
 from ...node import Application, ConsensusNode, Found
 from ...status import Status
 from ._clients._application import ApplicationCalls
@@ -219,10 +220,7 @@ def make_host(application: Application, node: ConsensusNode, budget: TimeBudget,
         calls = listener.calls = ApplicationCalls(node, application)
         listener.json_calls = JsonCalls(node, calls, types, listener.config.effective_proposal_timeout)
     if application.setup is not None:
-        result: object = application.setup(host)
-        if inspect.iscoroutine(result):
-            result.close()
-            raise TypeError("setup has returned a coroutine, which would never run")
+        check_has_run("setup", application.setup(host))
     listener.calls = listener.calls or ApplicationCalls(node, application)  # which tells clients what is missing
     listener.is_complete = True
     return host

@@ -8,6 +8,7 @@ from typing import Any
 from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
+from ..._util.functions import check_has_run
 from ._problems import BACKGROUND_FAILED, Found, Problems
 
 _SHOWN_SECONDS = 60.0
@@ -33,6 +34,7 @@ class BackgroundTasks:
         def attempt() -> None:
             try:
                 problem = work()
+                check_has_run("the function", problem)
             except Exception:  # it would end the LoopingCall
                 self.failed(name, Failure())
                 return

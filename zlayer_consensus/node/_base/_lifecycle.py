@@ -18,6 +18,7 @@ from ._background import BackgroundTasks
 from ._clock import NodeClock
 from ._local_member import LocalMember
 from ._problems import Problems
+from ._waits import Waits
 
 T = TypeVar("T")
 
@@ -86,6 +87,7 @@ class Lifecycle:
         """Calls a function of the application, or starts a coroutine that will; see :class:`OwnContext`."""
         self.problems = Problems(me, self.clock, log)
         self.background_tasks = BackgroundTasks(self.clock, self.problems)
+        self.waits = Waits(self.clock, self.problems)
 
     @property
     def running(self) -> bool:

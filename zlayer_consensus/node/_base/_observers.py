@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding.raft_types import Call
+from ..._util.functions import check_has_run
 from ...errors import NodeStopped
 from ...raft import Role, StateChange
 from ...status import Status
@@ -138,7 +139,8 @@ class Observers(Part):
             if key not in callbacks:
                 continue  # an earlier callback has unsubscribed it
             try:
-                self._lifecycle.in_own_context(callback, value)
+                if (result := self._lifecycle.in_own_context(callback, value)) is not None:
+                    check_has_run("the callback", result)
             except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
                 self._lifecycle.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 

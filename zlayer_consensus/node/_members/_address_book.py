@@ -162,8 +162,7 @@ class AddressBook(Part):
         )
         timeout = timeout or self._config.control_timeout
         reply = await self._network.call(address, envelope, IdentifyRequest(members), timeout)
-        if not isinstance(reply, IdentifyReply):
-            raise PeerUnreachable(address, "it responded with the wrong message", sent=True)
+        assert isinstance(reply, IdentifyReply)
         return reply
 
     async def verify(

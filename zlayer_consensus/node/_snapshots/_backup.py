@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from hashlib import sha256
 from typing import Final
@@ -28,11 +29,8 @@ class BackupReader:
         self._check_running = check_running
         self._head = head
         self._digest = sha256(head)
-        self._ranges = (
-            (part, offset, min(_CHUNK_BYTES, size - offset))
-            for part, (size, _) in enumerate(header.parts)
-            for offset in range(0, size, _CHUNK_BYTES)
-        )
+        self._ranges = deque((part, 0, size) for part, (size, _) in enumerate(header.parts) if size)
+        """What is left of each part: its number, an offset and a size."""
         self._has_ended = False
 
     async def read(self) -> bytes:
@@ -40,8 +38,11 @@ class BackupReader:
         self._check_running()
         if self._head:
             data, self._head = self._head, b""
-        elif where := next(self._ranges, None):
-            data = await self._reader.read(*where)
+        elif self._ranges:
+            part, offset, size = self._ranges.popleft()
+            data = await self._reader.read(part, offset, min(size, _CHUNK_BYTES))  # it may return less
+            if len(data) < size:
+                self._ranges.appendleft((part, offset + len(data), size - len(data)))
             self._digest.update(data)
         else:
             data, self._has_ended = b"" if self._has_ended else self._digest.digest(), True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
+from itertools import chain, islice
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -20,7 +21,7 @@ from ...errors import (
     StorageFull,
 )
 from ...raft import RaftCore, SnapshotPoint
-from ...storage import ISnapshotWriter, IStateMachineStore
+from ...storage import MAX_CHUNK_BYTES, ISnapshotWriter, IStateMachineStore
 from .._base._context import NodeContext, Part
 from .._base._lifecycle import end_all
 from .._base._problems import SNAPSHOT_FAILED, Found
@@ -79,6 +80,8 @@ class SnapshotBuilder(Part):
         self._wanted = 0
         """The index that a requested snapshot must cover, if it could not start. :meth:`consider` then starts it."""
         self._aborting: Deferred[None] | None = None
+        self._is_abandoned = False
+        """Whether the node itself has cancelled the snapshot. Otherwise a cancellation is a failure."""
         self._publishing = False
         """Whether the snapshot is being published. It cannot be cancelled then; even a closing store finishes it."""
         self._back_off = 1
@@ -206,7 +209,7 @@ class SnapshotBuilder(Part):
             with _saving(applied.index):
                 saved = self._lifecycle.in_own_context(self._processor.snapshot, self._rest_after)
                 chunks = _Joined(sessions, saved, applied.index)
-        except ConsensusError:
+        except (ConsensusError, CancelledError):
             self._ended(Failure())
             return
         task = self._task = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._build(point, chunks))
@@ -220,11 +223,12 @@ class SnapshotBuilder(Part):
         covered = self._applied.bytes
         writer: ISnapshotWriter | None = None
         try:
+            started = self._clock.seconds()
+            chunks.capture()
             if self._aborting is not None:  # there is one writer at a time
                 await _end_of(self._aborting)
                 self._aborting = None
             writer = self._store.writer(point)
-            started = self._clock.seconds()
             await self._drain(writer, chunks)
             self._write_seconds = self._clock.seconds() - started
             await self._driver.until_durable(point.last.index)
@@ -237,7 +241,10 @@ class SnapshotBuilder(Part):
             self._driver.snapshot_taken(point)  # only now may the log be purged
             return covered
         finally:
-            chunks.close()
+            try:
+                chunks.close()
+            except Exception:  # whether the snapshot is complete does not depend on it
+                self._lifecycle.background_tasks.failed_once("closing the iterator of snapshot", Failure())
             if writer is not None:
                 self._aborting = writer.abort()
                 _ = self._aborting.addErrback(lambda failure: self._log.failure("A snapshot was not removed", failure))
@@ -250,8 +257,10 @@ class SnapshotBuilder(Part):
         room = space.room_for_snapshot(kept)
         for chunk in chunks:
             if isinstance(chunk, Deferred):
-                with chunks.saving():
-                    await chunk
+                await self._wait(chunk, chunks)
+                if clock.seconds() >= end:  # it may have fired already
+                    await self._lifecycle.sleep(REST_SECONDS)
+                    end = clock.seconds() + SLICE_SECONDS
                 continue
             if measurements != space.measurements:  # the log has grown, too
                 measurements, room = space.measurements, space.room_for_snapshot(kept)
@@ -266,11 +275,23 @@ class SnapshotBuilder(Part):
                 await self._lifecycle.sleep(REST_SECONDS)
                 end = clock.seconds() + SLICE_SECONDS
 
+    async def _wait(self, waiting: Deferred[Any], chunks: _Joined) -> None:
+        with chunks.saving():
+            if (result := await self._processor.wait_for_chunks(waiting)) is not None:
+                raise TypeError(
+                    f"snapshot has yielded a Deferred that fired with {type(result).__qualname__}, not None; its "
+                    "result is not saved, so yield the chunks themselves after it"
+                )
+
     def _ended(self, result: Any) -> None:
         self._task = None
         self._publishing = False
         waiters, self._waiters = self._waiters, []
+        was_abandoned, self._is_abandoned = self._is_abandoned, False
         covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
+        if isinstance(error, CancelledError) and not was_abandoned and self._published() < self._started_at:
+            cause, error = error, SnapshotFailed(self._started_at, "a Deferred of snapshot was cancelled")
+            error.__cause__ = cause
         if isinstance(error, CancelledError):
             # Cancelled because a leader's snapshot has more, or because the node stops.
             error = NodeStopped(self._lifecycle.cause) if self._lifecycle.over else None
@@ -301,6 +322,7 @@ class SnapshotBuilder(Part):
     def abandon(self) -> None:
         """Cancel the snapshot under way, unless it is being published already."""
         if self._task is not None and not self._publishing:
+            self._is_abandoned = True
             self._task.cancel()
 
 
@@ -321,9 +343,9 @@ def _saving(index: int) -> Iterator[None]:
     """
     try:
         yield
-    except (StorageError, InvariantBroken, CancelledError):
+    except (StorageError, InvariantBroken, CancelledError, GeneratorExit):
         raise
-    except Exception as error:
+    except BaseException as error:  # as for apply
         raise SnapshotFailed(index, describe(error)) from error
 
 
@@ -337,25 +359,36 @@ class _Joined(Iterator[Any]):
 
     def __init__(self, sessions: Iterator[bytes], chunks: Iterable[Any], index: int) -> None:
         self._sessions = sessions
-        self._chunks = iter(chunks)
+        if not isinstance(chunks, Iterable):
+            raise TypeError(f"snapshot has returned {type(chunks).__qualname__}, not an iterator")
+        self._chunks = self._source = iter(chunks)
         self._index = index
+
+    def capture(self) -> None:
+        """Take the application's first chunk in advance, because a generator looks at the state only then."""
+        with self.saving():
+            self._chunks = chain(list(islice(self._source, 1)), self._source)
 
     def saving(self) -> AbstractContextManager[None]:
         """Convert exceptions of the application; see :func:`_saving`."""
         return _saving(self._index)
 
     def __next__(self) -> Any:
-        chunk: Any = next(self._sessions, None)
-        if chunk is None:
-            with self.saving():
-                chunk = next(self._chunks, None)
-                if chunk is not None and not isinstance(chunk, bytes | Deferred):
-                    raise TypeError(f"a chunk is of type {type(chunk).__qualname__}, not bytes")
-        if chunk is None:
-            raise StopIteration
-        return chunk
+        if (table := next(self._sessions, None)) is not None:
+            return table
+        with self.saving():
+            for chunk in self._chunks:
+                if not isinstance(chunk, bytes | Deferred):
+                    raise TypeError(f"snapshot has yielded a chunk of type {type(chunk).__qualname__}, not bytes")
+                if isinstance(chunk, bytes) and len(chunk) > MAX_CHUNK_BYTES:
+                    raise ValueError(
+                        f"snapshot has yielded a chunk of {len(chunk):,} bytes, and the limit is {MAX_CHUNK_BYTES:,}; "
+                        "divide the state among several"
+                    )
+                return chunk
+        raise StopIteration
 
     def close(self) -> None:
-        close = getattr(self._chunks, "close", None)
+        close = getattr(self._source, "close", None)
         if close is not None:
             close()

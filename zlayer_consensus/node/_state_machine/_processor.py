@@ -25,7 +25,7 @@ from .._execution._replies import describe
 from .._execution._timers import Timers
 from .._processor_parts import ProcessorParts
 from .._state._digest_comparison import RecordedDigest
-from ._applying import MachineApplier
+from ._applying import MachineApplier, next_timer_of
 from ._conversions import Conversions
 from ._replay_check import ReplayCheck
 from ._versions import VersionedDeclaration
@@ -100,7 +100,7 @@ class StateMachineProcessor(CommandProcessor):
         schema = self._core.settled_membership.schema
         if schema and not shapes_in(schema)["timers"]:
             return None  # members with an earlier version of the application would stop at the entry
-        return self._in_own_context(IStateTimers(self._machine).next_timer)
+        return self._in_own_context(next_timer_of, IStateTimers(self._machine))
 
     # Reads
 
@@ -158,6 +158,10 @@ class StateMachineProcessor(CommandProcessor):
 
         return _Encoded(Deferred.fromCoroutine(encode()))
 
+    def wait_for_chunks(self, waiting: Deferred[Any]) -> Deferred[Any]:
+        """Report a wait that does not end."""
+        return self._lifecycle.waits.watch(waiting, self._machine, "snapshot")
+
     def why_no_snapshot(self) -> str:
         """Return a reason while ``on_version`` runs."""
         return "it is preparing its state for a new version" if self.applier.is_upgrading else ""
@@ -170,7 +174,10 @@ class StateMachineProcessor(CommandProcessor):
     def digest(self) -> object:
         """Ask the machine for its digest, or else hash its whole state in slices."""
         if self._plain is None or IStateDigest.providedBy(self._machine):
-            return IStateDigest(self._machine).state_digest()
+            digest = IStateDigest(self._machine).state_digest()
+            if isinstance(digest, Deferred):
+                return self._lifecycle.waits.watch(digest, self._machine, "state_digest")
+            return digest
         hashing = Deferred.fromCoroutine(self._pauses.run("a digest", self._plain.digest_steps()))
         return hashing.addCallback(lambda result: result[0][0])
 

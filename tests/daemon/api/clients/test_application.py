@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
@@ -127,6 +128,12 @@ def test_command_is_refused_if_check_client_raises_or_returns_false(board: Board
     with pytest.raises(RequestRefused, match="but returned False"):
         board.propose(BERT, {"Write": {"author": "false"}})
     assert board.cluster.read_state(len) == 0
+
+
+def test_command_is_refused_if_frees_space_returns_a_coroutine(board: Board) -> None:
+    board.application.frees_space = lambda _command: asyncio.sleep(0)  # type: ignore[assignment]
+    with pytest.raises(RequestRefused, match="frees_space has returned a coroutine"):
+        board.propose(ANYBODY, BY_ANNA)
 
 
 def test_result_of_the_frees_space_function_is_passed_to_propose(board: Board) -> None:

@@ -21,6 +21,7 @@ from ...._encoding.refusals import parts_of
 from ...._encoding.typed import BytesCodec
 from ...._read_sets import LiveResult
 from ...._sizes import size_of
+from ...._util.functions import check_has_run
 from ...._util.own_context import OwnContext
 from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
 from ....node import Application, Applied, ConsensusNode, ConversionStep, describe
@@ -101,7 +102,9 @@ class ApplicationCalls:
         try:
             if check_client is not None and (returned := check_client(client.name, command)) is not None:
                 raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
-            return frees_space is not None and bool(frees_space(command))
+            frees = frees_space is not None and frees_space(command)
+            check_has_run("frees_space", frees)
+            return bool(frees)
         except DomainError as error:
             raise CommandRefused(*parts_of(error)) from error
         except Exception as error:  # a faulty check must not let the command pass
