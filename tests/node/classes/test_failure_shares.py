@@ -37,6 +37,10 @@ def test_first_calls_may_all_fail_only_after_five_former_failures(share: float, 
     assert fails_too_often(5, 5, Sample(share, calls)) == expected
 
 
+def test_lucky_sample_does_not_fail_a_release_that_meets_the_old_bug_as_often_as_ever() -> None:
+    assert [fails_too_often(169, failures, Sample(0.032, 31)) for failures in (25, 40, 41)] == [False, False, True]
+
+
 @pytest.mark.parametrize(("former_calls", "tolerated"), [(5, 100), (50, 900)])
 def test_few_calls_that_have_all_failed_excuse_only_so_many_more(former_calls: int, tolerated: int) -> None:
     verdicts = [fails_too_often(calls, calls, Sample(1, former_calls)) for calls in (tolerated, tolerated + 20)]
@@ -47,13 +51,16 @@ def test_few_calls_that_have_all_failed_excuse_only_so_many_more(former_calls: i
     ("recorded", "reported", "is_complete", "expected"),
     [
         pytest.param((1, 1), [(1, 1), (0, 9)], False, 0.1, id="few calls are added up"),
-        pytest.param((0, 0), [(0.5, 100), (0, 900)], True, 0.5, id="the callers of one member"),
-        pytest.param((0.5, 100), [(0, 900)], False, 0.5, id="that member is missing"),
+        pytest.param((1, 100), [(1, 100), (0, 900)], True, 0.1, id="one member counts as much as its calls"),
+        pytest.param((0.1, 1000), [(1, 100)], True, 0.1, id="the other has restarted"),
+        pytest.param((0.5, 1800), [(1, 900)], False, 0.5, id="the other has the next release"),
+        pytest.param((0.5, 100), [(0, 450)], False, 0.1, id="the one with the failures is missing"),
         pytest.param((0.5, 100), [(0, 900)], True, 0, id="the bug is fixed"),
+        pytest.param((0.1, 1000), [(1, 500)], True, 1, id="the method has ceased to work"),
         pytest.param((0.5, 100), [(0, 3)], True, 0.5, id="all have restarted"),
-        pytest.param((0.1, 100), [(1, 1)], True, 0.1, id="one failure after a restart"),
-        pytest.param((0.1, 100), [(1, 5)], True, 1, id="five of them"),
-        pytest.param((0.1, 100), [(0.11, 900)], True, 0.1, id="noise"),
+        pytest.param((0.1, 100), [(1, 5)], True, 0.1, id="a few failures after a restart"),
+        pytest.param((0.1, 100), [(1, 30)], True, 0.25, id="more of them than before"),
+        pytest.param((0.1, 600), [(0.11, 900)], True, 0.1, id="noise"),
     ],
 )
 def test_recorded_share_changes_only_with_enough_evidence(
@@ -149,6 +156,27 @@ class FieldsTests(DeployTestCase):
         new = self.deploy(1, "good")
         self.assertEqual(self.failures([new.query(each) for each in queries]), 20)
         self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
+
+    def assert_old_failures_at_node_2_excuse_nothing(self, first: int, restarted: int = 0) -> None:
+        self.assertEqual(self.failures([self.nodes[2].query(Account.balance(0)) for _ in range(100)]), 100)
+        for _ in range(6):
+            self.assertEqual(self.failures([self.nodes[1].query(Account.balance()) for _ in range(200)]), 0)
+        self.cluster.run(12, step=0.05)
+        if restarted:
+            self.deploy(restarted)
+            self.cluster.run(12, step=0.05)
+        new = self.deploy(first, "bug")
+        self.failures([new.query(Account.balance()) for _ in range(10)])
+        self.assertIn("balance has failed in 5 of 5 calls", self.failure_of(new))
+
+    def test_old_failures_at_a_follower_excuse_nothing_if_the_leader_is_deployed_first(self) -> None:
+        self.assert_old_failures_at_node_2_excuse_nothing(first=1)
+
+    def test_old_failures_at_a_follower_excuse_nothing_if_it_is_deployed_first(self) -> None:
+        self.assert_old_failures_at_node_2_excuse_nothing(first=2)
+
+    def test_old_failures_at_a_follower_excuse_nothing_if_the_leader_has_restarted_since(self) -> None:
+        self.assert_old_failures_at_node_2_excuse_nothing(first=3, restarted=1)
 
     def test_method_that_has_often_failed_may_not_fail_always(self) -> None:
         self.failures([self.nodes[1].propose(Account.deposit(each)) for each in [0, 0, 1, 1, 1] * 20])

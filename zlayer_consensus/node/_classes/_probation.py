@@ -17,15 +17,13 @@ from ...status import ReleaseStatus
 from .._base._context import NodeContext, Part
 from .._execution._replies import call_failed, describe
 from .._execution._runner import still_running_error
-from ._failure_shares import LEAST_SHARE, fails_too_often, updated_shares
+from ._failure_shares import LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 from ._interfaces import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 
 _MAX_HANDOVERS: Final = 3
 _KEPT_TRIALS: Final = 50
 _SHARES_SECONDS: Final = 2.0
 """The least time between two entries that record shares. Commands wait for each."""
-_RECENT_CALLS: Final = 1000
-"""Beyond so many calls of a method, older ones count less."""
 
 
 class Probation(Part):
@@ -164,7 +162,7 @@ class Probation(Part):
                 last = call_failed(error)
                 failure = f"{method} has failed in {failures} of {calls} calls, last with {last.exception}"
                 self._decide(self._own().id, Trial(0, failure, method, last.text))
-        if not self._calls[method] % _RECENT_CALLS and not self._own().is_on_probation:
+        if not self._calls[method] % RECENT_CALLS and not self._own().is_on_probation:
             self._calls[method] //= 2
             self._failures[method] //= 2
 
