@@ -13,8 +13,13 @@ from pydantic import BaseModel, Field, create_model
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import Follower
-from zlayer_consensus._encoding.method_calls import call_text, without_unset
+from tests.kits.simulated_nodes.node_cluster import parts
+from zlayer_consensus._encoding.method_calls import ALL_SET, ENCODED_ALL_SET, call_text, identity_of, without_unset
 from zlayer_consensus._encoding.raft_types import EncodedCommand
+from zlayer_consensus.errors import SessionSequenceReused
+from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.node._state import _sessions
+from zlayer_consensus.raft import ALL_MODELS_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -179,3 +184,108 @@ def test_repetition_after_the_upgrade_gets_the_result_of_the_call_in_its_former_
         session = cluster.wait(node.register_session())
         first, second = (cluster.wait(node.propose(each, session=session, sequence=1)) for each in (former, call))
         assert first == second
+
+
+class Options(BaseModel):
+    notify: bool = False
+
+
+class Role(BaseModel):
+    admin: bool
+
+
+class Grant(BaseModel):
+    role: Role
+    options: list[Options]
+
+
+@dataclass
+class Rights(zc.Replicated):
+    @zc.command
+    def assign(self, role: Role) -> int:
+        return self.context.index
+
+    @zc.command
+    def grant(self, grant: Grant) -> int:
+        return self.context.index
+
+
+IN_VERSION_0_5: Any = [
+    # Version 0.5.0 has encoded these bytes.
+    EncodedCommand(Rights.assign(Role(admin=False)), b"\xa1fassign\xa1drole\xa1eadmin\xf4"),
+    EncodedCommand(
+        Rights.grant(Grant(role=Role(admin=False), options=[Options(), Options(notify=True)])),
+        b"\xa1egrant\xa1egrant\xa2goptions\x82\xa2fnotify\xf4Eunsetfnotify\xa2fnotify\xf5Eunset`drole\xa1eadmin\xf4",
+    ),
+]
+
+
+def test_value_stays_set_if_the_model_has_gained_its_first_default() -> None:
+    later = create_model("Role", admin=(bool, False))
+    old, new = (zc.Application(taking(each)) for each in (Role, later))
+
+    def set_fields(data: bytes) -> list[set[str]]:
+        through_old_member = old.types.encode_request(old.types.decode_request(data))
+        calls: list[Any] = [new.types.decode_request(each) for each in (data, through_old_member)]
+        return [each.arguments["value"].model_fields_set for each in calls]
+
+    for application, value, expected in (
+        (old, Role(admin=False), {"admin"}),
+        (new, later(admin=False), {"admin"}),
+        (new, later(), set()),
+    ):
+        cls: Any = application.types.request
+        assert set_fields(application.types.encode_request(cls.put(value))) == [expected] * 2
+
+
+@pytest.mark.parametrize("former", IN_VERSION_0_5, ids=["without defaults", "mixed"])
+@pytest.mark.parametrize("is_former_first", [True, False])
+def test_repetition_gets_the_first_result_whichever_version_has_encoded_which_attempt(
+    former: Any, is_former_first: bool
+) -> None:
+    attempts = [former, former.command] if is_former_first else [former.command, former]
+    with Cluster(Rights) as cluster:
+        session = cluster.wait(cluster.node().register_session())
+        nodes: list[Any] = [cluster.node(each) for each in (1, 2, 3)]
+        first = cluster.wait(nodes[0].propose(attempts[0], session=session, sequence=1))
+        assert [cluster.wait(each.propose(attempts[1], session=session, sequence=1)) for each in nodes] == [first] * 3
+        with pytest.raises(SessionSequenceReused):
+            cluster.wait(nodes[0].propose(Rights.assign(Role(admin=True)), session=session, sequence=1))
+
+
+@pytest.mark.parametrize("former", IN_VERSION_0_5, ids=["without defaults", "mixed"])
+def test_log_has_the_bytes_of_version_0_5_while_a_member_may_run_that(
+    former: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a member recognizes a repetition only by its bytes."""
+    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", ALL_MODELS_LEVEL - 1)
+    with Cluster(Rights, 1) as cluster:
+        cluster.client().propose(former.command)
+        core = parts(cluster.node()).core
+        assert any(former[1] in each.payload for each in core.entries(1, core.last.index, 1 << 20) or ())
+
+
+@pytest.mark.parametrize("count", [0, 1, 22, 23, 24, 254])
+def test_identity_of_a_call_is_its_former_encoding_for_models_of_any_size(count: int) -> None:
+    fields: dict[str, Any] = {f"field{number}": (int, ...) for number in range(count)}
+    cls = taking(list[model := create_model("Wide", **fields)])  # type: ignore[misc]
+    data = zc.Application(cls).types.encode_request(cls.put([model(**dict.fromkeys(fields, 0xB8))] * 2))
+    assert identity_of(data) == without_unset(data, only=ALL_SET) == without_unset(data) != data
+
+
+def test_former_encoding_keeps_text_that_looks_like_the_mark_of_a_model_without_defaults() -> None:
+    cls = taking(model := create_model("Note", text=(str, ...)))
+    types: Any = zc.Application(cls).types
+    data = types.encode_request(cls.put(note := model(text=ENCODED_ALL_SET.decode() * 2)))
+    assert types.decode_request(without_unset(data, only=ALL_SET)).arguments["value"] == note
+
+
+def test_record_of_version_0_5_is_found_if_the_call_has_text_that_looks_like_that_mark() -> None:
+    call = Users.update(Patch(name=ENCODED_ALL_SET.decode()))
+    with Cluster(Fields, 1) as cluster:
+        node: Any = cluster.node()
+        session = cluster.wait(node.register_session())
+        with pytest.MonkeyPatch.context() as former:
+            former.setattr(_sessions, "identity_of", bytes)
+            first = cluster.wait(node.propose(call, session=session, sequence=1))
+        assert cluster.wait(node.propose(call, session=session, sequence=1)) == first

@@ -13,6 +13,12 @@ UNSET: Final = b"unset"
 """In a model in a call, the key for the names of the fields that the caller has not set, separated by spaces."""
 ENCODED_UNSET: Final = dumps(UNSET)
 """Data that lacks these bytes has no such key."""
+ALL_SET: Final = " "
+"""The value for that key, which is then the first one, in a model that has no defaults and all its fields set.
+
+Version 0.5 has left the key out there. It reads this value as it does an empty one, but never writes it."""
+ENCODED_ALL_SET: Final = ENCODED_UNSET + dumps(ALL_SET)
+_ONE_LESS: Final = bytes([255, *range(255)])
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
 """In CBOR, the length of a longer text follows its first byte."""
 _SHOWN_BYTES: Final = 1024
@@ -31,9 +37,21 @@ def without_types(data: bytes) -> Any:
         return wire
 
 
-def without_unset(call: bytes, is_returned: bool = False) -> bytes:
+def identity_of(call: bytes) -> bytes:
+    """Return bytes that are the same for a call, whether version 0.5 or a later one has encoded it.
+
+    They are those of version 0.5, unless an argument contains :data:`ENCODED_ALL_SET`, so they must not be decoded.
+    Every member needs them for every call, and decoding would block its event loop.
+    """
+    # Each of these pairs follows the head of its map, which counts it. From 24 pairs on, a head has two bytes.
+    *parts, last = call.replace(b"\xb8\x18" + ENCODED_ALL_SET, b"\xb8" + ENCODED_ALL_SET).split(ENCODED_ALL_SET)
+    return b"".join([each[:-1] + each[-1:].translate(_ONE_LESS) for each in parts]) + last
+
+
+def without_unset(call: bytes, only: str | None = None, is_returned: bool = False) -> bytes:
     """Return a call without the key :data:`UNSET`, as it was encoded below toolkit level 5.
 
+    :param only: keep the key unless it has this value. With :data:`ALL_SET`, the result is that of version 0.5.
     :param is_returned: whether a task has returned it, so that it is inside the command that ends the task.
     """
     if ENCODED_UNSET not in call:
@@ -44,13 +62,14 @@ def without_unset(call: bytes, is_returned: bool = False) -> bytes:
         return call
     for each in found:  # the list grows during the loop
         if type(each) is dict:
-            each.pop(UNSET, None)
+            if only is None or each.get(UNSET) == only:
+                each.pop(UNSET, None)
             found += each.values()
         elif type(each) is list:
             found += each
     match wire:
         case {"_zconsensus_end_task": dict({"returned": bytes(returned)}) as arguments} if not is_returned:
-            arguments["returned"] = without_unset(returned, is_returned=True)
+            arguments["returned"] = without_unset(returned, only, is_returned=True)
     return dumps(wire)
 
 
