@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from random import Random
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -22,7 +23,7 @@ from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from tests.kits.system import child_environment
 from zlayer_consensus.storage import MemStateMachine
-from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing import Cluster, StateMachineContract
 
 TIMEOUT = 120.0
 Schedule = example("scheduler").Schedule
@@ -47,6 +48,30 @@ def cluster_of(test: SynchronousTestCase, kind: Any) -> NodeCluster:
     cluster.application = application
     cluster.make_machine = lambda: MemStateMachine(application.make_machine())
     return cluster
+
+
+class OwnDatabaseTests(StateMachineContract, SynchronousTestCase):
+    """``examples/lower_level/own_database.py``."""
+
+    def make_machine(self) -> Any:
+        machine, directory = example("own_database").Accounts(), self.mktemp()
+        Path(directory).mkdir()
+        machine.open(directory)
+        self.addCleanup(machine.close)
+        return machine
+
+    def commands(self) -> list[Any]:
+        return [["anna", 50], ["bert", 20], ["anna", -10], ["carl", 1]]
+
+    def test_commands_take_effect_once_through_crashes_before_and_after_a_snapshot(self) -> None:
+        with Cluster(example("own_database").application, 1) as cluster:
+            for total in (100, 200):
+                cluster.propose(["anna", 50])
+                cluster.propose(["anna", 50])
+                cluster.crash(1)
+                cluster.restart(1)
+                self.assertEqual(cluster.read_state(lambda accounts: accounts.balance("anna")), total)
+                cluster.wait(cluster.node(1).snapshot())
 
 
 @pytest.mark.slow
