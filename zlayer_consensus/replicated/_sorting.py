@@ -32,9 +32,9 @@ def sortable(value: object) -> bytes:
     if type(value) is int and 0 < value < 1 << 64:  # most keys; a Decimal would take several times as long
         digits = b"%d" % value
         return _POSITIVE + _magnitude(len(digits) - 1, digits)
+    if type(value) is not str and isinstance(value, Enum):  # that check is slow
+        return sortable(value.value)
     match value:
-        case Enum():
-            return sortable(value.value)
         case str():
             return _TEXT + _terminated(value.encode(errors="surrogatepass"))
         case None:

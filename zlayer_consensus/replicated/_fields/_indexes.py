@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import accumulate
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from ..._encoding import cbor
 from ..._encoding.plain import CBOR_DEPTH, unwrap
@@ -14,6 +14,8 @@ from .._index import DeclaredIndex, Entry, Lookup
 from .._sorting import columns_of, sortable, sortable_key
 
 _Attributes: TypeAlias = tuple[str, ...]
+_LIST: Final = b"\x9a"
+"""The start of a list in CBOR, before its length in four bytes."""
 
 
 class Indexes:
@@ -67,8 +69,13 @@ class Indexes:
 
     def build(self, table: Mapping[Any, bytes], count: int) -> None:
         """Add the entries of so many missing keys."""
-        for key in reversed(self.missing[-count:]):
-            self.move(key, None, table.get(key), None)
+        keys = [key for key in reversed(self.missing[-count:]) if key in table]
+        wires = _decoded([table[key] for key in keys]) if any(self._defaults) else []
+        ends = [b"".join(sortable_key(key)) for key in keys]
+        for attributes, entries in self._entries.items():
+            columns = [_column(wires, name, default) for name, default in self._defaults[attributes]]
+            for key, parts in zip(keys, zip(*columns, ends, strict=True), strict=True):
+                entries.set(b"".join(parts), key)
         del self.missing[-count:]  # only now, since a query in another thread may take the index for complete
 
     def move(self, key: object, old: bytes | None, new: bytes | None, written: set[int] | None) -> None:
@@ -99,3 +106,14 @@ class Indexes:
             [sortable(unwrap(wire[name])) if name in wire else default for name, default in defaults] + key
             for defaults in self._defaults.values()
         ]
+
+
+def _decoded(items: list[bytes]) -> list[Any]:
+    """Decode items as one list. Setting up the decoder takes longer than decoding a small item."""
+    data = b"".join([_LIST, len(items).to_bytes(4), *items])
+    return list(cbor.loads(data, max_depth=CBOR_DEPTH + 1, schema=True))
+
+
+def _column(wires: list[Any], name: str, default: bytes) -> list[bytes]:
+    """Return an attribute of each decoded item, as sortable bytes."""
+    return [sortable(unwrap(wire[name])) if name in wire else default for wire in wires]
