@@ -80,6 +80,7 @@ groups:
         expr: >-
           zconsensus_disk_free_bytes < 2 * zconsensus_disk_needed_bytes
           or predict_linear(zconsensus_disk_free_bytes[1h], 4 * 3600) < zconsensus_disk_needed_bytes
+          or ignoring (kind) zconsensus_problem{kind="disk_low"} == 1
         for: 10m
         labels: { severity: warning }
         annotations:

@@ -9,6 +9,7 @@ import shutil
 import sqlite3
 import tracemalloc
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from itertools import pairwise
 from operator import methodcaller
@@ -26,6 +27,7 @@ from zlayer_consensus.node import Evaluation
 from zlayer_consensus.replicated._records import join_changes
 from zlayer_consensus.sqlite import Database, _contents, _jobs, _workspace
 from zlayer_consensus.sqlite._changes import Section, StatementEncoder
+from zlayer_consensus.sqlite._connections import Reader
 from zlayer_consensus.sqlite._console import run_sql
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -450,7 +452,8 @@ class QueryThreadTests(MachineTestCase):
     def setUp(self) -> None:
         for limit in ("CHECKPOINT_PAGES", "_WAIT_BYTES", "_INLINE_BYTES", "_KEPT_BYTES"):
             self.patch(_jobs, limit, getattr(_jobs, limit) // 8)
-        self.patch(_workspace, "_SPARE_BYTES", _workspace._SPARE_BYTES // 8)
+        for module in (_workspace, _contents):
+            self.patch(module, "_SPARE_BYTES", module._SPARE_BYTES // 8)
         super().setUp()
         self.threads = self.machine._jobs._query_threads = [HeldExecutor() for _ in range(4)]
         self.connect_queries()
@@ -519,6 +522,23 @@ class QueryThreadTests(MachineTestCase):
         self.patch(self.threads[0], "stop", Deferred)
         self.successResultOf(self.machine._jobs.close())
         self.patch(self.threads[0], "stop", lambda: succeed(None))
+
+    def test_wal_starts_over_while_the_copy_for_a_snapshot_is_checked(self) -> None:
+        def check(_copy: Reader, **_: object) -> str:
+            self.write(70)
+            sizes.append(self.wal.stat().st_size)
+            return ""
+
+        sizes: list[int] = []
+        self.patch(_contents, "damage_in", check)
+        list(self.machine.snapshot())
+        self.assertLess(sizes[0], 20 * self.UNIT)
+
+    def test_query_gives_way_to_the_wal_while_the_copy_for_a_snapshot_is_checked(self) -> None:
+        query = start_query(self.machine, rows)
+        self.patch(_contents, "damage_in", lambda _copy, **_: self.write(70))
+        list(self.machine.snapshot())
+        self.assertEqual(self.failureResultOf(query, RequestRefused).value.reason, "query_interrupted")
 
     def test_digest_does_not_give_way_to_the_wal(self) -> None:
         expected = self.successResultOf(self.machine.state_digest())
@@ -616,6 +636,30 @@ class SnapshotTests(MachineTestCase):
         total = sum(map(len, self.machine.snapshot()))
         unsynced = [later - earlier for earlier, later in pairwise([0, *sizes, total])]
         self.assertLess(max(unsynced), 20_000_000)
+
+    def test_copy_and_check_report_their_progress(self) -> None:
+        def step(reader: Reader, original: Any = Reader.step) -> bool:
+            seen.append(self.machine.snapshot_progress())
+            return bool(original(reader))
+
+        numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 30000)"
+        self.apply("CREATE INDEX i ON t (value)", f"{numbers} INSERT INTO t SELECT i, i FROM n")
+        seen: list[str] = []
+        self.patch(_contents, "_SYNC_BYTES", 1 << 17)
+        self.patch(Reader, "step", step)
+        list(self.machine.snapshot())
+        self.assertEqual((len(set(seen)), self.machine.snapshot_progress()), (len(seen), ""))
+        for phase in ("copies", "checks"):
+            self.assertGreater(sum(each.startswith(phase) for each in seen), 1, phase)
+
+    def test_cache_of_the_check_grows_with_the_database_up_to_a_limit(self) -> None:
+        found: list[int] = []
+        self.patch(_contents, "damage_in", lambda copy, **_: found.append(copy.run("PRAGMA cache_size")[0][0] // -1024))
+        for size in (1 << 20, 600 << 20, 1 << 40):
+            with closing(Reader(self.machine._reader.path)) as copy:
+                self.patch(_contents, "size_of", lambda _copy, size=size: size)
+                _contents.damage_in_copy(copy)
+        self.assertEqual(found, [16, 100, 256])
 
     def test_truncated_snapshot_is_refused(self) -> None:
         data = b"".join(self.machine.snapshot())

@@ -33,7 +33,7 @@ class ConsensusConfig:
         entries, or later if the state is large; see :ref:`snapshot-policy`.
     :param snapshot_bytes_since_last: take a snapshot after this many bytes of log.
     :param max_in_snapshot_log_to_keep: entries that stay in the log although a snapshot covers them, so that slow
-        followers need no snapshot.
+        followers need no snapshot. Unless it is 0, more stay behind a large snapshot; see :ref:`snapshot-policy`.
     :param max_payload_entries: maximum number of entries in one append message.
     :param max_inflight_bytes: maximum bytes of entries or snapshot chunks in flight to one peer.
     :param rpc_timeout: seconds after which an append or a snapshot chunk fails if none of its bytes have arrived in
@@ -101,6 +101,10 @@ class ConsensusConfig:
 
     # Bytes of log that are kept for peers to which a snapshot is being sent.
     max_pinned_log_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = field(default=_GIB, alias="_max_pinned_log_bytes")
+    # From this size on, the next snapshot waits until it is worth its cost, and more of the log is kept behind it.
+    large_snapshot_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = field(
+        default=16 << 20, alias="_large_snapshot_bytes"
+    )
     # Bytes of entries in one append message. A larger entry is sent alone.
     max_payload_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = field(default=1 << 20, alias="_max_payload_bytes")
     # Append messages or snapshot chunks in flight to one peer.

@@ -153,6 +153,14 @@ class ServerInterface:
 
     # For the daemon alone.
 
+    @property
+    def snapshot_progress(self) -> str:
+        """How far this node's snapshot has come, as the rest of a sentence about the node; empty if there is none.
+
+        :meta private:
+        """
+        return "" if self._runtime.parts is None else self._runtime.parts.snapshots.progress
+
     def is_known_owner(self, session: int, owner: str) -> bool:
         """Return whether this node's own state shows that a session belongs to a client. An owner never changes.
 

@@ -67,6 +67,8 @@ class Connection(Database):
     def __init__(self, path: str, *settings: str, vfs: WriterVfs | None = None) -> None:
         self.path = path
         self.is_interrupted = False
+        self.steps = 0
+        """Rises as long as a long statement or a copy advances."""
         self._trusted = False
         self._explanation = ""
         self._take: Take | None = None
@@ -92,7 +94,12 @@ class Connection(Database):
             raw.close()
             raise
         raw.authorizer = self._authorize  # only once: setting it discards all prepared statements
-        raw.set_progress_handler(lambda: self.is_interrupted, _STEPS_PER_CHECK)
+        raw.set_progress_handler(self.step, _STEPS_PER_CHECK)
+
+    def step(self) -> bool:
+        """Count a step of long work; return whether that has to end."""
+        self.steps += 1
+        return self.is_interrupted
 
     def interrupt(self) -> None:
         """Make the running statement and all later ones fail. Any thread may call this."""

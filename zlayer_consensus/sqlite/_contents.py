@@ -18,7 +18,7 @@ from ..replicated import Records
 from ._connections import RECORDS, Connection, Reader, as_sqlite3
 from ._database import quoted, words_of
 from ._library import LIBRARY, LIBRARY_ID, is_damage
-from ._writer import Writer
+from ._writer import CACHE_KIB, Writer
 
 DIGEST_KIND: Final = "sqlite rows 3"
 CHUNK_BYTES: Final = 256 << 10
@@ -28,6 +28,8 @@ _SYNC_BYTES: Final = 16 << 20
 """A copy need not be durable. But with gigabytes to write back at once, the kernel delays the log and ``apply``."""
 _SPARE_BYTES: Final = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
+_CHECK_CACHE_SHARE, _CHECK_CACHE_BYTES = 1 / 6, 256 << 20
+"""A check looks each row up in each index, in random order. So its cache has a share of the database, up to a limit."""
 _COLUMNS_PER_SELECT: Final = 1000
 """A table can have as many columns as a result, which then has no room for the rowid."""
 _WHOLE_BYTES, _TABLE_GROUPS = 16, 23
@@ -173,9 +175,16 @@ def copy_pages(path: str, reader: Reader) -> None:
         copy.execute("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF").fetchall()
         with copy.backup("main", reader.raw, "main") as backup:
             while not backup.step(_SYNC_BYTES // page_bytes):
-                if reader.is_interrupted:
+                if reader.step():
                     raise sqlite3.OperationalError("interrupted")
                 sync_data(file.fileno())
+
+
+def damage_in_copy(copy: Connection, *, constraints: bool = False) -> str:
+    """Like :func:`damage_in`, for a connection that is closed afterwards, and can therefore take more memory."""
+    cache_bytes = min(int(_CHECK_CACHE_SHARE * size_of(copy)), _CHECK_CACHE_BYTES)
+    copy.run(f"PRAGMA cache_size = -{max(CACHE_KIB, cache_bytes >> 10)}")
+    return damage_in(copy, constraints=constraints)
 
 
 def damage_in(database: Connection, *, constraints: bool = False) -> str:

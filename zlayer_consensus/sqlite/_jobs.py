@@ -48,6 +48,8 @@ class _Job(Deferred[Any]):
         super().__init__(type(self).interrupt)  # type: ignore[arg-type]  # the canceller gets this object
         self.work = work
         self.reader: Reader | None = None
+        self.is_on_copy = False
+        """Whether it reads another file, and so does not hold the write-ahead log."""
 
     def interrupt(self, error: Exception | None = None) -> None:
         if self.reader is not None:
@@ -130,8 +132,14 @@ class Jobs:
         if self._closed:
             raise NodeStopped(None)
         job = _Job(work)
+        job.is_on_copy = bool(path)
         self._run(job, executor, lambda: _begun(ThreadReader(path or self.path)))
         return job
+
+    def progress(self, executor: IExecutor) -> tuple[int, bool] | None:
+        """Return the steps of the job that runs on an executor, and whether it reads a copy; None if there is none."""
+        jobs = (job for job, each in self._running.items() if each is executor and not job.called)
+        return next(((job.reader.steps, job.is_on_copy) for job in jobs if job.reader), None)
 
     def query(self, batch: Iterable[Callable[[Database], object]]) -> Deferred[object]:
         """Call functions in the next thread that is free, with the state of that moment; see :class:`ThreadedQuery`.
@@ -235,7 +243,7 @@ class Jobs:
 
     def _reading(self) -> bool:
         """Return whether a job has a connection that keeps the log from starting over."""
-        return any(job.reader is not None and not job.reader.is_abandoned for job in self._running)
+        return any(job.reader and not (job.reader.is_abandoned or job.is_on_copy) for job in self._running)
 
     def _queries(self) -> list[_Job]:
         return [job for job in self._running if isinstance(job, _Query)]
@@ -244,7 +252,7 @@ class Jobs:
         """Return whether a long log cannot start over now, but could after a pause of the queries."""
         is_held = self._reading() or (self.applying and self._waiting)  # no checkpoint starts while changes are applied
         jobs = [job for job, executor in self._running.items() if executor is not self._checkpoints]
-        return bool(is_held) and all(isinstance(job, _Query) for job in jobs)
+        return bool(is_held) and all(isinstance(job, _Query) or job.is_on_copy for job in jobs)
 
     def _regulate_queries(self) -> None:
         """Start waiting queries, unless the log is too long; interrupt running ones if it would fill the disk."""

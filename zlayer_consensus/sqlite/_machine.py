@@ -254,7 +254,8 @@ class DatabaseMachine(ClassMachine):
             try:
                 yield from _wait_for(work)
                 # Now the writer can start its log over again, however long the check takes.
-                damage = yield from _wait_for(work := self._jobs.start(self._snapshots, _contents.damage_in, path))
+                work = self._jobs.start(self._snapshots, _contents.damage_in_copy, path)
+                damage = yield from _wait_for(work)
             except sqlite3.DatabaseError as error:
                 if not is_damage(error):
                     raise
@@ -269,6 +270,13 @@ class DatabaseMachine(ClassMachine):
         finally:
             work.addErrback(lambda _: None).cancel()
             self._clean_up(self._snapshots, partial(_contents.remove, path))
+
+    def snapshot_progress(self) -> str:
+        """See :meth:`IEvaluatingMachine.snapshot_progress`."""
+        if (progress := self._jobs.progress(self._snapshots)) is None:
+            return ""
+        steps, is_on_copy = progress
+        return f"{'checks the copy of' if is_on_copy else 'copies'} its database for a snapshot: step {steps:,}"
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """See :meth:`IStateMachine.restore`."""

@@ -42,11 +42,15 @@ class DiskSpace:
     :param free: free space.
     :param needed: the free space below which the store is full.
     :param total: size of the file system.
+    :param segments: the log in consecutive ranges, oldest first: the first index of each, and the space that it takes.
+        With these, a node keeps log in proportion to a large snapshot. Without them, it keeps only
+        ``max_in_snapshot_log_to_keep`` entries.
     """
 
     free: int
     needed: int = 0
     total: int = 1 << 60
+    segments: tuple[tuple[int, int], ...] = ()
 
 
 class IFile(Interface):

@@ -63,7 +63,7 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
         self.leader_id: int | None = 1
         self.membership = Membership.initial(member(each) for each in (1, 2, 3))
         self.hold = False
-        self.not_ready = ""
+        self.not_ready = self.progress = ""
         self.problems: tuple[Problem, ...] = ()
         self.stopped_by: BaseException | None = None
         self.failure: BaseException | None = None
@@ -365,6 +365,10 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
             return wanted
 
         return self._do(act, forward)
+
+    @property
+    def snapshot_progress(self) -> str:
+        return self.progress
 
     def open_backup(
         self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None

@@ -42,8 +42,7 @@ class SnapshotPolicyTests(SynchronousTestCase):
     def start(self, size: int, **settings: Any) -> None:
         """Start a node that has just taken a snapshot of about ``size`` bytes."""
         self.patch(_builder, "_DEFAULT_ENTRIES", ENTRIES)
-        self.patch(_builder, "_LARGE_BYTES", LARGE)
-        self.cluster = NodeCluster(self, digest_interval=0, **settings)
+        self.cluster = NodeCluster(self, digest_interval=0, _large_snapshot_bytes=LARGE, **settings)
         self.machine = Costly(self.cluster.clock)
         self.cluster.make_machine = lambda: MemStateMachine(self.machine)
         self.node = self.cluster.bootstrap(1)

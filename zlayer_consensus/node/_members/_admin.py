@@ -45,6 +45,8 @@ from . import _operations as ops
 from ._address_book import AddressBook
 
 _T = TypeVar("_T")
+_CATCH_UP_BYTES_PER_SECOND = 10_000_000
+"""The slowest transfer of a snapshot for which the default timeout allows: that over a link of 100 Mbit/s."""
 
 
 class _Budget:
@@ -102,7 +104,8 @@ class Admin(Part):
         if timeout is None:
             timeout = self._config.effective_proposal_timeout
             if isinstance(operation, ops.AddLearner | ops.AddVoter):
-                timeout += self._config.effective_snapshot_timeout  # the new member has to catch up
+                transfer = self._observers.metrics().snapshot_bytes // _CATCH_UP_BYTES_PER_SECOND
+                timeout += self._config.effective_snapshot_timeout + transfer  # the new member has to catch up
         return await self.with_leader(partial(self._attempt, operation, forward), timeout, forward and wait)
 
     async def _attempt(self, operation: ops.Operation, forward: bool, seconds: float) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, islice
+from math import inf
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
@@ -34,12 +35,12 @@ from .._writes._applier import Applier
 
 _DEFAULT_ENTRIES = 10_000
 """The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""
-_LARGE_BYTES = 16 << 20
-"""From this size on, the next snapshot waits until it is worth its cost."""
 _REST_FACTOR = 20
 """After a snapshot has paused applying, the next one waits so many times as long."""
 _SHUTDOWN_SECONDS = 5.0
 """The snapshot at a shutdown is given up after this time."""
+_BYTES_PER_SECOND = 100e6
+"""The speed that is assumed until a snapshot has been timed. It is optimistic for a database."""
 _CHECK_POLL_SECONDS = 0.1
 
 
@@ -74,6 +75,7 @@ class SnapshotBuilder(Part):
         self._rest_until = 0.0
         self._write_seconds = 0.0
         """How long the last snapshot took. It is not known after a start, so the first one does not wait."""
+        self._written_bytes = 0
         self.count_anew()
         self._task: Deferred[int | None] | None = None
         self._waiters: list[Deferred[None]] = []
@@ -90,7 +92,7 @@ class SnapshotBuilder(Part):
     def count_anew(self) -> None:
         """Count towards the next snapshot from the present applied index on."""
         self._started_at, self._started_at_bytes = self._applied.index, self._applied.bytes
-        self._started_at_seconds = self._applied.seconds
+        self._started_at_seconds, self._due_since = self._applied.seconds, inf
 
     def consider(self) -> None:
         """Start a snapshot if a request waits for one, or the policy says so."""
@@ -113,19 +115,33 @@ class SnapshotBuilder(Part):
         if entries < self._back_off * _DEFAULT_ENTRIES or self._clock.seconds() < self._rest_until:
             return False
         newest = self._store.newest()
-        size = 0 if newest is None else newest.size
+        if newest is None or newest.size < self._config.large_snapshot_bytes:
+            return True
         # The share keeps the cost of an entry from growing with the state (dissertation §5.1.2). The time keeps the
         # replay at a start short if commands are small but slow.
-        return (
-            size < _LARGE_BYTES
-            or log_bytes >= size // 2
-            or applied.seconds - self._started_at_seconds >= self._write_seconds
-        )
+        if log_bytes < newest.size // 2 and applied.seconds - self._started_at_seconds < self._write_seconds:
+            return False
+        # The voters get here at the same entry. They take turns, so that a majority keeps its speed.
+        now: float = self._clock.seconds()
+        self._due_since = min(self._due_since, now)
+        turn = sum(each < self._me.node_id for each in self._core.membership.voters)
+        return now >= self._due_since + turn * self._expected_seconds(newest.size)
+
+    def _expected_seconds(self, size: int) -> float:
+        """Return how long a snapshot of a large state of that size will take."""
+        return self._write_seconds or size / _BYTES_PER_SECOND
 
     @property
     def busy(self) -> bool:
         """Whether a snapshot is under way."""
         return self._task is not None
+
+    @property
+    def progress(self) -> str:
+        """What the snapshot under way has done, as text that changes as long as it advances; empty if there is none."""
+        if self._task is None:
+            return ""
+        return self._processor.snapshot_progress() or f"has written {self._written_bytes:,} bytes of its snapshot"
 
     @property
     def _may_start(self) -> bool:
@@ -169,15 +185,18 @@ class SnapshotBuilder(Part):
         """
         if self._config.snapshot_policy == "never" or self._applied.changed_at <= self._published():
             return
+        too_slow = f"it would take more than {_SHUTDOWN_SECONDS:g} s"
         if members_differ:
             reason = "the members' states differ"
         elif reason := self._applied.why_unreadable or self._processor.why_no_snapshot():
             pass
+        elif not self._processor.replays_commands and self._is_too_large_for_shutdown():
+            reason = too_slow
         else:
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
             except TimedOut:
-                reason = f"it would take more than {_SHUTDOWN_SECONDS:g} s"
+                reason = too_slow
             except (StorageFull, SnapshotFailed) as error:
                 reason = str(error)
             except ConsensusError:  # the node has failed, and has logged why
@@ -190,6 +209,11 @@ class SnapshotBuilder(Part):
             details=reason,
             index=self._published(),
         )
+
+    def _is_too_large_for_shutdown(self) -> bool:
+        """Return whether a snapshot would not be complete in time. A small state is always worth a try."""
+        size: int = self._processor.status().get("state_bytes") or 0
+        return size >= self._config.large_snapshot_bytes and self._expected_seconds(size) > _SHUTDOWN_SECONDS
 
     def _published(self) -> int:
         newest = self._store.newest()
@@ -220,7 +244,7 @@ class SnapshotBuilder(Part):
 
     async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
         """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
-        covered = self._applied.bytes
+        covered, self._written_bytes = self._applied.bytes, 0
         writer: ISnapshotWriter | None = None
         try:
             started = self._clock.seconds()
@@ -236,9 +260,9 @@ class SnapshotBuilder(Part):
                 await writer.abort()  # a newer one was received from a leader
                 return None
             self._publishing = True
-            await writer.publish()
+            manifest = await writer.publish()
             writer = None
-            self._driver.snapshot_taken(point)  # only now may the log be purged
+            self._driver.snapshot_taken(point, self._space.keep_after(manifest))  # only now may the log be purged
             return covered
         finally:
             try:
@@ -271,6 +295,7 @@ class SnapshotBuilder(Part):
                 if room < 0:
                     raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
             await writer.write(chunk)
+            self._written_bytes += len(chunk)
             if clock.seconds() >= end:
                 await self._lifecycle.sleep(REST_SECONDS)
                 end = clock.seconds() + SLICE_SECONDS

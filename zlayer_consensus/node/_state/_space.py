@@ -31,7 +31,7 @@ from twisted.python.failure import Failure
 from ..._util.backoff import backoff
 from ...errors import ConsensusError, OutOfSpace
 from ...raft import RaftCore
-from ...storage import DiskSpace, ILogStore, IStateMachineStore
+from ...storage import DiskSpace, ILogStore, IStateMachineStore, Manifest
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._driver import Driver
@@ -58,6 +58,8 @@ _CHECK_DIVISOR = 8
 """The disk is measured whenever this part of ``low_space_bytes`` was added to the log."""
 _KEPT_DIVISOR = 2
 """The newest entries, up to this part of ``low_space_bytes``, stay in the log even if a snapshot covers them."""
+_TRAILING_DIVISOR = 4
+"""The log keeps this part of a large snapshot's size. Replaying a byte costs more than installing one."""
 _LOG_DIVISOR = 2
 """A snapshot leaves this part of ``low_space_bytes`` to the log, for entries under way. If less than twice as much is
 free, it leaves half of it, because without a snapshot nothing in the log could ever be purged."""
@@ -133,6 +135,9 @@ class Space(Part):
         """Bytes that are free; None before the first check."""
         self.needed = 0
         """Bytes that must be free for the disk not to be full."""
+        self.spare: int | None = None
+        """Bytes that were free beyond those, at the last check without a snapshot under way."""
+        self._segments: tuple[tuple[int, int], ...] = ()
         self._low = config.low_space_bytes
         self.log_due = config.snapshot_bytes_since_last
         """Bytes of log after which a snapshot is due."""
@@ -180,6 +185,20 @@ class Space(Part):
         if not core.full_members:
             return False
         return self.writes_must_wait or min(core.durable, core.commit_index) < core.last.index
+
+    def keep_after(self, snapshot: Manifest) -> int:
+        """Return the index after which the log stays, so that a member that was away needs no large snapshot."""
+        config = self._config
+        if self.full or snapshot.size < config.large_snapshot_bytes or not config.max_in_snapshot_log_to_keep:
+            return snapshot.point.last.index
+        if self.free is None:  # the log has not been measured yet
+            return 0
+        missing = min(snapshot.size // _TRAILING_DIVISOR, self.log_due)
+        for first, size in reversed(self._segments):
+            missing -= size
+            if missing <= 0:
+                return first - 1
+        return 0 if self._segments else snapshot.point.last.index
 
     def reserved_for_log(self) -> int:
         """Return how many bytes a new snapshot must leave to the log."""
@@ -261,11 +280,13 @@ class Space(Part):
         self.most_pending = min(
             config.max_pending_bytes, max(space.total // _PENDING_DIVISOR, config.max_proposal_bytes)
         )
-        self.free, self.needed = space.free, space.needed
+        self.free, self.needed, self._segments = space.free, space.needed, space.segments
         self.measurements += 1
         waiting = self._waits_for_room()
         if waiting:
             self.needed = max(self.needed, waiting - self._store.reserved_bytes)
+        if not self._snapshot_under_way():
+            self.spare = self.free - self.needed
 
     def _failed(self, failure: Failure) -> None:
         self._checking = False
@@ -321,7 +342,8 @@ class Space(Part):
                 # The newest entries stay, unless purging them is enough for a full disk.
                 if not self.full or self.missing_bytes > self._applied.bytes - size:
                     upto = min(upto, kept_from)
-            self._driver.purge(upto)
+            # What stays only because the snapshot is large must not make the disk full.
+            self._driver.purge(max(upto, newest.point.last.index - self._config.max_in_snapshot_log_to_keep))
 
         def reclaimed(_: None) -> None:
             self._checking = False

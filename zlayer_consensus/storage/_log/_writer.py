@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Concatenate, ParamSpec, TypeVar
 
 from ...errors import InvariantBroken, LogCompacted, StorageFailed
@@ -297,7 +298,7 @@ class LogWriter:
         self.drop_purged()
         space = self._files.make_room(keep)
         self._update_needs_purge()
-        return space
+        return replace(space, segments=tuple((each.first, each.end) for each in self._index.segments))
 
     def _update_needs_purge(self) -> None:
         oldest, active = self._index.segments[0], self._index.active

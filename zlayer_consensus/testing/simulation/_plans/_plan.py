@@ -275,7 +275,7 @@ def _config(random: Random, shortest: int, profile: Literal["lan", "wan"], quick
     bulk = shortest / 1000 * choice((0.5, 1, 3))
     unit_ms = shortest * (4 if profile == "wan" else 1)
     largest = random.choices((1, 60, 200, 1 << 20), (0.01, 0.1, 1, 5))[0]
-    return ConsensusConfig(
+    config = ConsensusConfig(
         profile=profile,
         enable_prevote=random.random() < 0.9,
         election_timeout_min_ms=shortest,
@@ -314,6 +314,8 @@ def _config(random: Random, shortest: int, profile: Literal["lan", "wan"], quick
         _barrier_interval_ms=0,
         digest_interval=0.0,
     )
+    # Simulated states are small. In some runs they count as large, so that whole segments stay behind a snapshot.
+    return attrs.evolve(config, _large_snapshot_bytes=0) if config.max_in_snapshot_log_to_keep == 10 else config
 
 
 KINDS = {

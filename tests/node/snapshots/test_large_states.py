@@ -1,0 +1,231 @@
+"""What a node does differently once its state is large. Sizes are scaled down."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import SynchronousTestCase
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import ClassTestCase
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, log_lines, problems_of
+from tests.kits.storage.sqlite import Scripted, database_class
+from zlayer_consensus.errors import MembershipRefused
+from zlayer_consensus.node._members import _admin
+from zlayer_consensus.node._snapshots import _builder
+from zlayer_consensus.storage import MemStateMachine
+
+LARGE, SEGMENT = 400_000, 16 << 10
+
+
+class KeptLogTests(SynchronousTestCase):
+    """A write takes 2 KiB of the log, with its commit. So a segment has 6, and a quarter of the snapshot is 49."""
+
+    def start(self, size: int = LARGE, ids: tuple[int, ...] = (1,), **settings: Any) -> None:
+        settings = {"max_in_snapshot_log_to_keep": 5, "_large_snapshot_bytes": LARGE, **settings}
+        self.cluster = DiskCluster(self, digest_interval=0, **settings)
+        self.cluster.log_settings["reactor"] = None
+        self.node = self.cluster.bootstrap(*ids)
+        for key in range(size // 2000):
+            self.cluster.result(self.node.propose(["set", str(key), bytes(2000)]))
+
+    def write_and_save(self, writes: int) -> int:
+        """Write, and take a snapshot; return how many entries the log then has."""
+        for _ in range(writes):
+            self.cluster.result(self.node.propose(["set", "key", bytes(1000)]))
+        self.cluster.run(1.1)  # the node measures its log
+        self.cluster.result(self.node.snapshot())
+        status = self.node.metrics()
+        return status.last.index - status.purged
+
+    def test_member_that_was_away_briefly_gets_entries_and_no_snapshot(self) -> None:
+        lines = log_lines(self)
+        self.start(ids=(1, 2, 3))
+        away = self.cluster.followers()[0].node_id
+        self.cluster.stop(away)
+        self.write_and_save(40)
+        self.cluster.make(away)
+        self.cluster.settle()
+        self.assertEqual([line for line in lines if "sending node" in line], [])
+
+    def test_log_keeps_a_quarter_of_the_snapshot_in_whole_segments(self) -> None:
+        self.start()
+        self.assertIn(self.write_and_save(150), range(49, 60))
+
+    def test_log_keeps_no_more_than_snapshot_bytes_since_last(self) -> None:
+        self.start(snapshot_bytes_since_last=45_000)
+        self.assertIn(self.write_and_save(150), range(18, 30))
+
+    def test_small_snapshot_keeps_only_the_configured_entries(self) -> None:
+        self.start(LARGE // 2)
+        self.assertEqual(self.write_and_save(50), 5)
+
+    def test_setting_of_0_keeps_nothing(self) -> None:
+        self.start(max_in_snapshot_log_to_keep=0)
+        self.assertEqual(self.write_and_save(50), 0)
+
+    def test_restarts_neither_shorten_the_log_nor_let_it_grow(self) -> None:
+        self.start()
+        self.write_and_save(150)
+        for _ in range(8):
+            self.cluster.stop(1)
+            self.node = self.cluster.make(1)
+            self.assertIn(self.write_and_save(10), range(45, 65))
+
+    def test_disk_that_runs_short_reclaims_the_log_without_becoming_full(self) -> None:
+        self.start(low_space_bytes=200_000)
+        self.write_and_save(150)
+        self.cluster.run(2.0)
+        disk = self.cluster.disks[1]
+        disk.capacity = 100 * LARGE
+        self.cluster.run(2.0)
+        disk.capacity = disk.used() + self.node.metrics().needed_bytes - 2 * SEGMENT
+        self.cluster.run(1.1)
+        status = self.node.metrics()
+        self.assertEqual((status.last.index - status.purged, status.full), (5, False))
+
+
+@dataclass
+class Blob(zc.Replicated):
+    data: bytes = b""
+
+    @zc.command
+    def put(self, size: int) -> None:
+        self.data = bytes(size)
+
+
+def slowly(machine: Any, clock: Any, seconds: float, started: list[float]) -> Any:
+    """Return a method ``snapshot`` that waits before its first chunk."""
+
+    def snapshot(version: int, original: Any = machine.snapshot) -> Iterator[Any]:
+        started.append(clock.seconds())
+        return iter([deferLater(clock, seconds), *original(version)])
+
+    return snapshot
+
+
+class ShutdownTests(ClassTestCase):
+    def snapshots_at_stop(self, size: int, earlier_seconds: float | None) -> int:
+        """Return how many snapshots a node starts when it stops, optionally after one that has taken so long."""
+        node, started = self.start(Blob, 1, _large_snapshot_bytes=LARGE), list[float]()
+        self.propose(Blob.put(size))
+        self.patch(node.machine, "snapshot", slowly(node.machine, self.cluster.clock, earlier_seconds or 0, started))
+        if earlier_seconds is not None:
+            self.cluster.result(node.snapshot())
+            self.propose(Blob.put(size + 1))
+        started.clear()
+        self.cluster.stop(1)
+        return len(started)
+
+    def test_class_starts_no_snapshot_if_the_last_one_took_too_long(self) -> None:
+        self.assertEqual(self.snapshots_at_stop(LARGE, 6.0), 0)
+        self.assertIn("stops without a new snapshot: it would take more than 5 s", "".join(self.lines))
+
+    def test_class_saves_a_state_that_was_saved_in_time_before(self) -> None:
+        self.assertEqual(self.snapshots_at_stop(LARGE, 4.0), 1)
+
+    def test_class_tries_to_save_a_small_state_although_it_was_slow_once(self) -> None:
+        self.assertEqual(self.snapshots_at_stop(100, 6.0), 1)
+
+    def test_class_goes_by_the_size_if_it_has_timed_no_snapshot(self) -> None:
+        self.patch(_builder, "_BYTES_PER_SECOND", LARGE / 4)
+        self.assertEqual([self.snapshots_at_stop(size, None) for size in (LARGE, 2 * LARGE)], [1, 0])
+
+
+class StateMachineTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self, _large_snapshot_bytes=LARGE)
+        self.cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
+        self.node = self.cluster.bootstrap(1)
+        self.cluster.result(self.node.propose(["set", "a", bytes(LARGE)]))
+
+    def test_stop_tries_a_snapshot_although_the_last_one_took_too_long(self) -> None:
+        started: list[float] = []
+        self.patch(self.node.machine, "snapshot", slowly(self.node.machine, self.cluster.clock, 6.0, started))
+        self.cluster.result(self.node.snapshot())
+        self.cluster.result(self.node.propose(["set", "b", 1]))
+        self.cluster.stop(1)
+        self.assertEqual(len(started), 2)
+
+    def test_progress_changes_with_each_chunk_and_not_while_the_machine_waits(self) -> None:
+        first, second = Deferred[None](), Deferred[None]()
+        self.patch(self.node.machine, "snapshot", lambda _version: iter([first, b"a", second]))
+        seen, snapshot = [self.node.serving.snapshot_progress], self.node.snapshot()
+        for step in (bool, bool, lambda: first.callback(None), lambda: second.callback(None)):
+            step()
+            self.cluster.run(1.0)
+            seen.append(self.node.serving.snapshot_progress)
+        self.successResultOf(snapshot)
+        self.assertEqual([seen.index(each) for each in seen], [0, 1, 1, 3, 0])
+
+    def test_default_time_for_a_new_member_grows_with_the_snapshot(self) -> None:
+        self.patch(_admin, "_CATCH_UP_BYTES_PER_SECOND", LARGE // 30)
+        self.cluster.result(self.node.snapshot())
+        new, self.cluster.step = self.cluster.make(2), 0.1
+        self.patch(new.machine, "restore", lambda _chunks: Deferred())
+        error = self.cluster.error(self.node.add_learner(2, self.cluster.address(2)), MembershipRefused, 200)
+        self.assertIn("within 100 s", str(error))
+
+
+class TurnTests(SynchronousTestCase):
+    def starts(self, size: int) -> list[float]:
+        """Return when each of three voters starts a snapshot of 2 s, in seconds after the first."""
+        self.patch(_builder, "_DEFAULT_ENTRIES", 20)
+        cluster = NodeCluster(self, _large_snapshot_bytes=LARGE, digest_interval=0)
+        cluster.make_machine = lambda: MemStateMachine(ChunkedMachine())
+        leader, started = cluster.bootstrap(1, 2, 3), list[float]()
+        cluster.result(leader.propose(["set", "a", bytes(size)]))
+        cluster.settle()
+        for node in cluster.nodes.values():
+            self.patch(node.machine, "snapshot", slowly(node.machine, cluster.clock, 2.0, started))
+        cluster.result(gatherResults([node.snapshot() for node in cluster.nodes.values()]))
+        started.clear()
+        for _ in range(20):
+            cluster.result(leader.propose(["set", "b", bytes(LARGE // 30)]))
+        while len(started) < 3:
+            cluster.run(0.3)
+            cluster.result(leader.propose(["set", "c", 1]))
+        return [each - started[0] for each in started]
+
+    def test_voters_take_large_snapshots_one_after_the_other(self) -> None:
+        self.assertEqual([round(each) for each in self.starts(LARGE)], [0, 2, 4])
+
+    def test_small_snapshots_do_not_wait(self) -> None:
+        self.assertLess(max(self.starts(100)), 0.5)
+
+
+class DiskWarningTests(ClassTestCase):
+    def start_with(self, kind: Any, spare: float) -> zc.ConsensusNode:
+        """Return a node with a snapshot, whose disk has so many times its state to spare."""
+        node = self.start(kind, 1, low_space_bytes=1000)
+        if kind is Blob:
+            self.propose(Blob.put(LARGE))
+        self.cluster.result(node.snapshot())
+        self.cluster.run(2.0)
+        status, disk = node.metrics(), self.cluster.disks[1]
+        disk.capacity = disk.used() + status.needed_bytes + int(spare * (status.state_bytes or 0))
+        self.cluster.run(2.0)
+        return node
+
+    def database(self) -> Any:
+        return database_class({"table": f"CREATE TABLE t AS SELECT zeroblob({LARGE})"}, Scripted)
+
+    def test_node_warns_before_a_snapshot_of_its_database_would_fill_the_disk(self) -> None:
+        node = self.start_with(self.database(), 2.1)
+        self.assertIn("a snapshot of its database needs", problems_of(node, "disk_low")[""])
+
+    def test_node_does_not_warn_while_a_snapshot_uses_the_space_that_it_had(self) -> None:
+        node = self.start_with(self.database(), 2.4)
+        self.patch(node.machine, "snapshot", lambda _version: iter([Deferred()]))
+        self.cluster.result(node.check_writes())
+        _ = node.snapshot().addErrback(lambda _: None)
+        self.cluster.disks[1].capacity = (self.cluster.disks[1].capacity or 0) - LARGE
+        self.cluster.run(2.0)
+        self.assertEqual(problems_of(node, "disk_low"), {})
+
+    def test_state_in_memory_needs_no_room_for_a_copy(self) -> None:
+        self.assertEqual(problems_of(self.start_with(Blob, 1.0), "disk_low"), {})
