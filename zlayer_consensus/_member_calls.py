@@ -25,7 +25,8 @@ class MemberCalls:
     For the others, look at :meth:`members` first.
 
     Timeouts are those of :class:`Calls`. Where a member has to catch up, a node's default is longer by
-    ``snapshot_timeout``.
+    ``snapshot_timeout``, and by 100 seconds for each gigabyte of its snapshot. A client then waits for 300 seconds by
+    default, and never longer.
     """
 
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
@@ -121,7 +122,8 @@ class MemberCalls:
     def snapshot(self, *, timeout: float | None = None) -> Deferred[LogPosition]:
         """Make the node, or the member that the client asks, take a snapshot; return its position in the log.
 
-        :param timeout: seconds. At a node, there is no limit by default.
+        :param timeout: seconds. By default, a node has no limit, and a client waits until the snapshot has made no
+            progress for 300 seconds.
         """
         return self._administer("snapshot", timeout=timeout)
 

@@ -41,7 +41,7 @@ class StubHandler(BaseHTTPRequestHandler):
         StubHandler.paths.append(self.path)
         self.send_response(self.status)
         self.send_header("Content-Length", str(self.announced))
-        self.send_header("X-ZLayer-Index", "70")
+        self.send_header(*(("X-ZLayer-Progress", "yes") if self.body.startswith(b"node") else ("X-ZLayer-Index", "70")))
         self.end_headers()
         self.wfile.write(self.body)
 
@@ -73,6 +73,15 @@ class BackupCommandTests(CliTestCase):
         self.assertEqual(["/v1/backup"], StubHandler.paths)
         self.assertIn("whole", self.run_program("backup", "--verify", self.path).stdout)
         self.assertEqual(["state.backup"], os.listdir(self.root))
+
+    def test_progress_of_the_snapshot_is_shown_every_few_seconds(self) -> None:
+        self.respond_with(b'node 1 copies\nnode 1 checks\n{"index":70,"bytes":%d}\n%b' % (len(self.good), self.good))
+        self.assertEqual(self.back_up("--timeout", 3600).stderr, "note: node 1 copies\n")
+        self.assertEqual(self.good, self.path.read_bytes())
+
+    def test_response_with_progress_fails_if_it_is_shorter_than_announced(self) -> None:
+        self.respond_with(b'node 1 copies\n{"index":70,"bytes":%d}\n%b' % (len(self.good), self.good[:-1]))
+        self.assert_fails("has ended early")
 
     def test_backup_to_standard_output_prints_messages_to_standard_error_and_creates_no_file(self) -> None:
         for form, text in (((), "as of entry 70"), (("--json",), '"index":70')):

@@ -70,7 +70,7 @@ class AdministrationTests(ClientTestCase):
         voters = [(each, "voter") for each in (1, 2, 3)]
         self.assertEqual(ids(self.client.members()), voters)
         self.assertEqual(ids(self.client.add_member(4, "10.0.0.4:7000", role="learner")), [*voters, (4, "learner")])
-        self.assertIn(("add_learner", 4, True, False, 9.7), self.node.calls)
+        self.assertIn(("add_learner", 4, True, False, 299.7), self.node.calls)
         self.assertEqual(ids(self.client.promote_member(4)), [*voters, (4, "voter")])
         self.result(self.client.move_member(4, "10.0.0.5:7000", force=True))
         self.assertIn(("move_member", 4, True), self.node.calls)

@@ -156,6 +156,17 @@ class ScheduledBackupTests(NodeTestCase):
         self.assert_hang_is_reported("a snapshot", self.leader.serving, "open_backup")
 
     @pytest.mark.slow
+    def test_slow_snapshot_is_reported_only_when_it_ceases_to_make_progress(self) -> None:
+        progress = property(lambda _serving: str(min(self.cluster.clock.seconds(), 290)))
+        self.patch(type(self.leader.serving), "snapshot_progress", progress)
+        self.patch(self.leader.serving, "open_backup", Deferred)
+        backups = self.schedule(self.leader)
+        self.cluster.run(320.0, step=0.1)
+        self.assertEqual(backups.problem, "")
+        self.cluster.run(300.0, step=0.1)
+        self.assertIn("has waited for a snapshot", backups.problem)
+
+    @pytest.mark.slow
     def test_hanging_snapshot_read_is_reported(self) -> None:
         reader = self.cluster.result(self.leader.serving.open_backup())
         reader.close()

@@ -7,9 +7,10 @@ import os
 import subprocess
 import time
 from collections import Counter as Tally
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
+from io import BytesIO
 from pathlib import Path
 from typing import Any
 
@@ -23,14 +24,16 @@ from twisted.web.client import Agent, BrowserLikePolicyForHTTPS
 from twisted.web.http_headers import Headers
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
+from zope.interface import implementer
 
 import zlayer_consensus as zc
 from tests import DOCS
 from tests.kits.network.proxies import HAPROXY, NGINX, NGINX_MAIN
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import free_ports
-from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client import ApplicationClient, ClusterClient
 from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.storage import BackupFile
 from zlayer_consensus.tls import ClientTls
 
 reactor: Any = _reactor
@@ -88,10 +91,31 @@ class Burst(Resource):
 application = zc.Application(Counter, resource=Burst)
 
 
+@implementer(zc.IStateMachine)
+class SlowSnapshots:
+    """Its snapshot takes longer than the proxies of one test wait for a silent node."""
+
+    def apply(self, command: Any, context: zc.ApplyContext) -> None:
+        pass
+
+    def snapshot(self, version: int) -> Iterator[Any]:
+        for _ in range(12):
+            yield deferLater(reactor, 0.5)
+            yield bytes(100_000)
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        _ = [each async for each in chunks]
+
+
+slow_snapshots = zc.Application(SlowSnapshots)
+
+
 @pytest.mark.slow
 class ProxyTests(ProcessesTestCase):
     if not HAPROXY or not NGINX:
         skip = "needs HAProxy and nginx; Debian has them: apt-get install haproxy nginx-light"
+
+    read_timeout = "310s"
 
     def start_nodes(self, application: str = "kv") -> None:
         self.cluster = self.new_cluster(token=TOKEN, application=application)
@@ -107,7 +131,7 @@ class ProxyTests(ProcessesTestCase):
     def start_proxy(self, name: str, *command: object, only: int = 0) -> str:
         """Start a proxy with the file of the documentation, for all nodes or only one; return its address."""
         address = f"127.0.0.1:{free_ports(1)[0]}"
-        text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address)
+        text = (DOCS / "deploy" / name).read_text().replace("10.0.0.9:8001", address).replace("310s", self.read_timeout)
         for node_id in self.cluster.nodes:
             text = text.replace(f"10.0.0.{node_id}:8001", self.cluster.nodes[only or node_id].client_address)
         for folder in ("/etc/nginx/zconsensus", "/etc/zconsensus"):
@@ -194,6 +218,17 @@ class ProxyTests(ProcessesTestCase):
         self.assertLessEqual(unknown, 3, outcomes)  # on a busy machine, a command can start just before its timeout
         self.assertGreater(outcomes["Overloaded"], 20, outcomes)
         self.assertIn(await client.query(Counter.plus(-1)) - outcomes["ok"], range(unknown + 1))
+
+    async def test_backup_whose_snapshot_outlasts_the_timeout_of_a_proxy_arrives_whole(self) -> None:
+        self.start_nodes(f"{__name__}:slow_snapshots")
+        self.read_timeout = "4s"
+        clients = list(self.clients(partial(ClusterClient, reactor)).values())
+        await clients[0].wait_for_leader()
+        for client in clients:
+            await client.check_writes()  # so that the backup needs a new snapshot
+            chunks: list[bytes] = []
+            await client.backup(chunks.append)
+            BackupFile(BytesIO(b"".join(chunks))).verify()
 
     async def test_writes_scans_and_backups_succeed_through_proxies_and_writes_survive_leader_failure(self) -> None:
         self.start_nodes()

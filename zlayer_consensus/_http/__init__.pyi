@@ -42,6 +42,7 @@ from ._site import Route as Route
 from ._site import SiteLimits as SiteLimits
 from ._streams import Outflow as Outflow
 from ._streams import STALL_TIMEOUT as STALL_TIMEOUT
+from ._streams import STREAM_HEADERS as STREAM_HEADERS
 from ._streams import Stream as Stream
 from ._treq import BytesProducer as BytesProducer
 from ._treq import make_client as make_client

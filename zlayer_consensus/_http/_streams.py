@@ -19,7 +19,7 @@ STALL_TIMEOUT: Final = 60.0
 """Seconds without progress after which a client is disconnected, if its response holds resources of the node."""
 
 
-_STREAM_HEADERS: Final = {
+STREAM_HEADERS: Final = {
     b"X-Accel-Buffering": b"no",  # nginx would buffer the stream
     **NO_STORE,
 }
@@ -142,7 +142,7 @@ class Stream(Resource):
 
     def render(self, request: Any) -> int:
         """Start the response, and let the first :meth:`write` continue."""
-        for name, value in (self._headers | _STREAM_HEADERS).items():
+        for name, value in (self._headers | STREAM_HEADERS).items():
             request.setHeader(name, value)
         self._request, self._outflow = request, Outflow(request, self._clock)
         request.notifyFinish().addErrback(self._cancel)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import fcntl
 import os
-import select
 import socket
 import stat
 import sys
@@ -15,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
+import attrs
 import click
 import msgspec
 from twisted.internet.defer import Deferred
@@ -33,15 +33,13 @@ from ._options import DIRECTORY, SNAPSHOTS, STREAM
 from ._output import Output, at_time, printable
 from ._verified import verified
 
-_TICK = 1.0
-"""Seconds between two steps of the progress bar while a node takes its snapshot."""
 _Write = Callable[[bytes], None]
 
 
 # Taking a backup
 
 
-def take(source: Callable[[_Write], None], path: str, out: Output, timeout: float) -> ExitCode:
+def take(source: Callable[[_Write], None], path: str, out: Output) -> ExitCode:
     """Save a backup.
 
     The backup is verified as it arrives. The file gets its final name once it is complete and durable. On standard
@@ -49,19 +47,18 @@ def take(source: Callable[[_Write], None], path: str, out: Output, timeout: floa
 
     :param source: passes the bytes of the backup to the function that it is called with.
     :param path: the file, or ``-`` for standard output.
-    :param timeout: how long the source may take to start, in seconds, for the progress bar.
     :raises CommandFailed: if the source fails, or the backup is incomplete.
     """
     if path == "-":
         stream = standard_output()
-        backup = _received(source, stream, out, timeout)
+        backup = _received(source, stream, out)
         stream.flush()
     else:
         temporary = f"{path}.tmp"
         with _made(temporary) as file:
             if os.path.exists(path):
                 raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
-            backup = _received(source, file, out, timeout)
+            backup = _received(source, file, out)
             file.flush()
             sync_file(file.fileno())
             os.rename(temporary, path)
@@ -70,7 +67,7 @@ def take(source: Callable[[_Write], None], path: str, out: Output, timeout: floa
     return ExitCode.OK
 
 
-def _from_cluster(remote: Remote, stale: bool, write: _Write) -> None:
+def _from_cluster(remote: Remote, stale: bool, out: Output, write: _Write) -> None:
     """Download a backup.
 
     :param stale: whether to save the state of a single member, without asking the leader.
@@ -78,12 +75,16 @@ def _from_cluster(remote: Remote, stale: bool, write: _Write) -> None:
     """
 
     def save(client: ClusterClient) -> Deferred[int]:
-        return client.backup(write, stale=stale, timeout=remote.long_timeout)
+        return client.backup(write, stale=stale, timeout=remote.timeout)
 
     try:
-        remote.ask(lambda client: save(client.at(remote.addresses[0]) if stale else client))
+        # A member that is cut off refuses only after a while, and the others are tried then.
+        searching = attrs.evolve(remote, timeout=remote.long_timeout)
+        searching.ask_for_snapshot(lambda client: save(client.at(remote.addresses[0]) if stale else client), out)
     except CommandFailed as error:
-        if not stale and isinstance(error.__cause__, NotLeader | DeadlineExceeded):
+        cause = error.__cause__
+        is_read_late = isinstance(cause, DeadlineExceeded) and "snapshot" not in cause.operation
+        if not stale and (is_read_late or isinstance(cause, NotLeader)):
             hint = "without a leader, --stale saves the state of one member"
             raise CommandFailed(f"{error.message}\n{hint}", error.code) from error
         raise
@@ -125,7 +126,7 @@ def _from_directory(directory: DataDirectory, write: _Write) -> None:
             write(data)
 
 
-def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output, timeout: float) -> BackupFile:
+def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output) -> BackupFile:
     """Write a backup to ``target``, and verify it in another thread."""
     sender, receiver = socket.socketpair()
 
@@ -137,18 +138,15 @@ def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output, t
             raise _Damaged from None
 
     with ThreadPoolExecutor(1) as executor:
-        verifying = executor.submit(_follow, receiver, out, timeout)
+        verifying = executor.submit(_follow, receiver, out)
         with sender, suppress(_Damaged):  # verifying.result() raises the detailed error
             source(write)
         return verifying.result()
 
 
-def _follow(receiver: socket.socket, out: Output, timeout: float) -> BackupFile:
-    """Verify a backup as it arrives, and show the progress of the snapshot and of the download."""
+def _follow(receiver: socket.socket, out: Output) -> BackupFile:
+    """Verify a backup as it arrives, and show the progress of the download."""
     with receiver, receiver.makefile("rb") as arriving:
-        with out.progress(round(timeout / _TICK), "waiting for the data") as advance:
-            while not select.select([receiver], [], [], _TICK)[0]:
-                advance(1)
         return verified(arriving, "the backup", out, "saving")
 
 
@@ -326,9 +324,9 @@ def backup_command(
     if directory is None and snapshots is not None:
         raise click.UsageError("--snapshots needs --directory")
     found = None if directory is None else DataDirectory(directory, snapshots)
-    source = partial(_from_cluster, remote, stale) if found is None else partial(_from_directory, found)
+    source = partial(_from_cluster, remote, stale, out) if found is None else partial(_from_directory, found)
     # If the backup goes to standard output, messages go to standard error.
-    code = take(source, path, out.on(sys.stderr) if path == "-" else out, remote.long_timeout)
+    code = take(source, path, out.on(sys.stderr) if path == "-" else out)
     if found is not None and not found.has_log:
         out.note(f"the backup has only a snapshot, and lacks every later write; {found.ask_for_log}")
         code = ExitCode.HARMLESS

@@ -59,7 +59,7 @@ class Caller:
 
         :param url: the node's base URL, without a trailing slash.
         :param silence: maximum seconds without progress in sending the request or receiving the response.
-        :param timeout: maximum seconds for the whole call.
+        :param timeout: maximum seconds for the whole call; for a backup, until its first chunk.
         :param on_chunk: called with the chunks of a successful response's body, which is then empty in the result.
         :raises PeerUnreachable: if there is no complete response in time, or the driver is closed. Its ``sent`` is
             false if the node has certainly not executed the request. It is :exc:`ResponseTruncated` if

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping
+from copy import copy
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
@@ -16,7 +17,8 @@ from .._util.functions import checked_consumer
 from ..errors import ConsensusError, DeadlineExceeded
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status
 from ._caller import Caller
-from ._drivers._driver import JSON, Driver, Request
+from ._drivers._driver import JSON, LONGEST_WAIT, Driver, Request
+from ._drivers._progress import ASK_FOR_PROGRESS
 from ._drivers._responses import Parse, Response, json_as, json_field
 from ._members import STATUS, Members, Retry
 from ._settings import KnownCluster
@@ -38,6 +40,8 @@ class ClusterCalls:
         self.connection = connection
         self.timeout = timeout
         self.check = check
+        self.on_progress: Callable[[str], object] = lambda _line: None
+        """Called with each line of progress of a snapshot for which a call waits."""
 
     @classmethod
     def connect(cls, driver: Driver, known: KnownCluster, timeout: float, check: Callable[[], None]) -> ClusterCalls:
@@ -46,7 +50,9 @@ class ClusterCalls:
 
     def at(self, address: str) -> ClusterCalls:
         """Return calls that only ask one member, over the same connections."""
-        return ClusterCalls(self.connection.only(address), self.timeout, self.check)
+        calls = copy(self)
+        calls.connection = self.connection.only(address)
+        return calls
 
     async def close(self) -> None:
         """End all calls, and close all connections.
@@ -79,11 +85,11 @@ class ClusterCalls:
         check_role(role)
         body: dict[str, Any] = {"name" if isinstance(member, str) else "id": member}
         body |= {"peer_address": peer_address, "client_address": client_address, "role": role, "wait": wait}
-        return await self._post("/v1/members", body, timeout, _MEMBERSHIP)
+        return await self._post("/v1/members", body, timeout, _MEMBERSHIP, catches_up=wait)
 
     async def promote_member(self, member: int | str, *, timeout: float | None) -> MembershipStatus:
         """Give a learner a vote."""
-        return await self._post(f"{_path(member)}/promote", {}, timeout, _MEMBERSHIP)
+        return await self._post(f"{_path(member)}/promote", {}, timeout, _MEMBERSHIP, catches_up=True)
 
     async def move_member(
         self, member: int | str, peer_address: str, client_address: str, *, force: bool, timeout: float | None
@@ -137,7 +143,7 @@ class ClusterCalls:
     async def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> LogPosition:
         """Make one member take a snapshot, unless it is another than ``node_id``; return the position."""
         body = json.dumps({} if node_id is None else {"id": node_id}).encode()
-        request = Request("POST", "/v1/snapshot", body, JSON, is_long=True)
+        request = self._with_progress(Request("POST", "/v1/snapshot", body, JSON, is_long=True), timeout)
         return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))
 
     # Other administration
@@ -167,16 +173,26 @@ class ClusterCalls:
         :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes. It cannot be a
             coroutine function.
         :param stale: save the state of the member instead, which needs no leader.
-        :param timeout: seconds without data after which the backup fails.
+        :param timeout: seconds without a chunk after which the backup fails; the member's snapshot has to be complete
+            by then. By default, the call waits until the snapshot or the download has made no progress for 300 seconds.
         :return: the log index of the state.
         :raises PeerUnreachable: if the file ends too early.
         """
         on_chunk = checked_consumer(on_chunk)
         target = "/v1/backup" + _query(stale="yes" if stale else None)
         request = Request("GET", target, is_long=True, required_header=_INDEX_HEADER)
-        return await self.send(request, timeout, Retry.NEVER, _index_of, on_chunk)
+        return await self.send(self._with_progress(request, timeout), timeout, Retry.NEVER, _index_of, on_chunk)
 
     # Requests
+
+    def _long_timeout(self, timeout: float | None) -> float:
+        """Return the ``long_timeout`` of a request whose time grows with the data."""
+        return max(LONGEST_WAIT, self.timeout) if timeout is None else 0.0
+
+    def _with_progress(self, request: Request, timeout: float | None) -> Request:
+        """Return a request that waits for a snapshot. A member of version 0.5 stays silent until that is complete."""
+        headers = {**request.headers, **ASK_FOR_PROGRESS}
+        return request._replace(headers=headers, long_timeout=self._long_timeout(timeout), on_progress=self.on_progress)
 
     def limit(self, timeout: float | None) -> float:
         """Check the caller's thread and its timeout, and return the timeout of its call."""
@@ -204,10 +220,16 @@ class ClusterCalls:
         *,
         method: str = "POST",
         options: Mapping[str, str | None] | None = None,
+        catches_up: bool = False,
     ) -> _T:
-        """Send an administrative request, for which the node may use the whole timeout."""
+        """Send an administrative request, for which the node may use the whole timeout.
+
+        :param catches_up: whether the node waits until a member has caught up.
+        """
         body = b"" if value is None else json.dumps(value).encode()
         request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
+        if catches_up:
+            request = request._replace(long_timeout=self._long_timeout(timeout))
         return await self.send(request, timeout, Retry.UNLESS_DONE, parse)
 
 
@@ -223,4 +245,4 @@ def _query(**options: str | bytes | int | None) -> str:
 
 
 def _index_of(backup: Response) -> int:
-    return int(backup.header(_INDEX_HEADER))
+    return int(backup.header(_INDEX_HEADER) or json.loads(backup.body)["index"])

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
@@ -35,6 +35,10 @@ class JsonClient(ClusterClient):
         while True:
             known, data = await live.next_result(call, known, None)
             yield json.loads(data)
+
+    def report_progress(self, on_progress: Callable[[str], object]) -> None:
+        """Call a function with each line of progress, whenever a call waits for a snapshot."""
+        self._cluster.on_progress = on_progress
 
     async def get(self, path: str, options: Mapping[str, object], kind: type[_T]) -> _T:
         """Return the JSON at a path, as a ``kind``. Options that are None are left out."""

@@ -141,7 +141,7 @@ class Members:
         """Send a request until it succeeds, is refused, or times out.
 
         :param parse: makes the result. A response that it cannot read counts as a lost one.
-        :param on_chunk: see :meth:`Caller.call`. With it, ``timeout`` limits only the silence of the response.
+        :param on_chunk: see :meth:`Caller.call`. Once it was called, ``timeout`` limits only the silence.
         :raises ConsensusError: the last error. It is :exc:`OutcomeUnknown` if one of the attempts may have changed
             something, and :exc:`DeadlineExceeded` if other requests have occupied all connections.
         """
@@ -253,8 +253,8 @@ class Members:
         left = max(0.0, end - self._driver.seconds())
         if request.call is not None:
             return await self._batches.call(url, request, silence, left)
-        silence = min(silence, left)
-        return await self.caller.call(url, request.limited(silence), silence, math.inf if on_chunk else left, on_chunk)
+        silence, left = (request.long_timeout, math.inf) if request.long_timeout else (min(silence, left), left)
+        return await self.caller.call(url, request.limited(silence), silence, left, on_chunk)
 
     async def _probe(self, url: str, silence: float, timeout: float) -> Response:
         """Request a member's status, or wait for the caller that does."""

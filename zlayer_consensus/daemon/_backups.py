@@ -127,15 +127,26 @@ class ScheduledBackups:
     def _failed(self, problem: str) -> None:
         self.problem = problem
 
-    async def _step(self, what: str, waiting: Awaitable[_T]) -> _T:
-        """Wait for one step of a backup, and report it as a problem if it takes very long."""
-        problem = f"the backup has waited for {what} for more than {_STALL_SECONDS:.0f} s"
-        alarm = self._clock.callLater(_STALL_SECONDS, self._failed, problem)
+    async def _step(self, what: str, waiting: Awaitable[_T], progress: Callable[[], str] = str) -> _T:
+        """Wait for one step of a backup, and report it as a problem if it takes very long.
+
+        :param progress: returns a text that changes as long as the step advances. It is no problem then.
+        """
+        seen = progress()
+
+        def check() -> None:
+            nonlocal seen
+            before, seen = seen, progress()
+            if seen == before:
+                self._failed(f"the backup has waited for {what} for more than {_STALL_SECONDS:.0f} s")
+
+        checks = LoopingCall(check)
+        checks.clock = self._clock
+        _ = checks.start(_STALL_SECONDS, now=False)
         try:
             return await waiting
         finally:
-            if alarm.active():
-                alarm.cancel()
+            checks.stop()
 
     async def _run(self, call: Callable[..., _T], *args: object) -> _T:
         """Run a call that touches the directory."""
@@ -175,7 +186,9 @@ class ScheduledBackups:
         :param suffix: the suffix of the file name until the backup is complete. It is unique to this member.
         """
         path = os.path.join(self._config.directory, name)
-        with closing(await self._step("a snapshot", self._node.serving.open_backup())) as backup:
+        serving = self._node.serving
+        opening = self._step("a snapshot", serving.open_backup(), lambda: serving.snapshot_progress)
+        with closing(await opening) as backup:
             await self._run(self._make_room, suffix, backup.size, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:

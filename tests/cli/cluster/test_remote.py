@@ -14,7 +14,7 @@ from dataclasses import replace
 from io import StringIO
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 from click.exceptions import Exit
 from click.shell_completion import ShellComplete
@@ -33,10 +33,10 @@ from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
 from zlayer_consensus.cli._exit import exit_codes
-from zlayer_consensus.client import DEFAULT_ENDPOINTS
+from zlayer_consensus.client import DEFAULT_ENDPOINTS, JsonClient
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
-from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused
+from zlayer_consensus.errors import ConfigError, ExitCode, MembershipRefused, OutcomeUnknown
 from zlayer_consensus.kv import KeyValueClient, Revoke, encode
 from zlayer_consensus.raft import Membership
 from zlayer_consensus.status import DigestStatus, LogPosition, Problem, ReleaseStatus, Status
@@ -665,6 +665,43 @@ class AdviceTests(RemoteTestCase):
             with patch.object(_member, "_STARTUP_TIMEOUT", 0.0):
                 found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
             self.assertIn("start the node first", found.stderr)
+
+    def add_slowly(self, percents: list[int], *options: object, exit_code: int = 0) -> Result:
+        """Add a member, while one request after another times out. Meanwhile the member receives a snapshot."""
+        add = self.node.add_member
+
+        def add_member(*arguments: Any, timeout: float, **others: Any) -> Deferred[Any]:
+            adding = add(*arguments, **others)
+            if not percents:
+                return adding
+            self.node.statuses[4] = Status(node_id=4, not_ready=f"it has received {percents.pop(0)} %")
+            clock.advance(timeout)
+            return fail(OutcomeUnknown("node 4 will be promoted"))
+
+        async def cluster(_client: object, **_: object) -> Any:
+            known = self.node.statuses.values()
+            return Mock(members=[Mock(node_id=each.node_id, status=each, silence=None) for each in known])
+
+        def ask(remote: _remote.Remote, kind: Any, reactor: Any, connect: Any = _remote.Remote._connect) -> Any:
+            client = connect(remote, kind, reactor)
+            client.clock = clock
+            return client
+
+        clock = Clock()
+        self.patch(_remote.Remote, "_connect", ask)
+        self.patch(JsonClient, "cluster", cluster)
+        with patch.object(self.node, "add_member", add_member):
+            return self.run_program("member", "add", 4, "10.0.0.4:7000", *options, exit_code=exit_code)
+
+    def test_member_add_waits_as_long_as_the_member_makes_progress(self) -> None:
+        self.assertIn("node 4 still catches up: it has received 80 %", self.add_slowly([40, 80]).stderr)
+
+    def test_member_add_ends_when_the_member_makes_no_progress(self) -> None:
+        self.assertIn("node 4 will be promoted", self.add_slowly([40, 40], exit_code=14).stderr)
+
+    def test_member_add_ends_at_its_timeout_in_spite_of_progress(self) -> None:
+        self.add_slowly(percents := [10, 20, 30, 40], "--timeout", 700, exit_code=14)
+        self.assertEqual(percents, [40])
 
     def test_error_for_unknown_outcome_advises_checking_before_a_retry(self) -> None:
         self.cluster.losing_responses = {ONE}

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest import mock
 
 from tests.kits.cli import CliTestCase, make_log
@@ -58,36 +56,3 @@ class LogTests(CliTestCase):
             # It counts what is read, and not what is skipped.
             self.assertLess(found[2].length, found[0].length)
             self.assertEqual([], self.bars("dump", self.data))
-
-
-class BackupTests(CliTestCase):
-    def test_backup_shows_a_progress_bar_while_waiting_for_the_snapshot(self) -> None:
-        moved = threading.Event()
-
-        class Slow(BaseHTTPRequestHandler):
-            def do_GET(self) -> None:
-                moved.wait(60)
-                self.send_error(503)
-
-            def log_message(self, *_args: Any) -> None:
-                pass
-
-        url = self.serve(Slow)
-        steps: list[int] = []
-
-        @contextmanager
-        def progress(_out: Output, length: int, label: str) -> Iterator[Callable[[int], None]]:
-            steps.append(length)
-            self.assertIn("waiting", label)
-
-            def advance(count: int) -> None:
-                steps.append(count)
-                moved.set()
-
-            yield advance
-
-        before = threading.active_count()
-        with mock.patch.object(Output, "progress", progress), mock.patch("zlayer_consensus.cli._backup._TICK", 0.01):
-            self.run_program("backup", "--endpoints", url, "--timeout", 30, self.root / "state.backup", exit_code=14)
-        self.assertEqual((3000, 1), tuple(steps[:2]))
-        self.assertEqual(before, threading.active_count())

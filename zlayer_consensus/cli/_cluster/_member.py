@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
 import click
 import msgspec
 from click.shell_completion import CompletionItem
-from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall, deferLater
 
 from ..._util.addresses import address_rule, name_rule
 from ...client import ClusterClient
-from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused
+from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused, OutcomeUnknown
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
 from .._options import YES
 from .._output import Output, confirmed, printable
 from ._doctor_cluster import lost_majority
-from ._remote import Remote, cluster_command, completions, is_distrusted
+from ._remote import LONG_TIMEOUT, Remote, cluster_command, completions, is_distrusted
 from ._survey import Response, query_members
 
 _T = TypeVar("_T")
@@ -112,6 +114,41 @@ def _show(membership: MembershipStatus, out: Output) -> None:
         addresses = each.peer_address, each.client_address or "?"
         rows.append([str(each.node_id), printable(each.name), role, *addresses, out.faint("; ".join(notes))])
     out.table(("ID", "NAME", "ROLE", "PEER ADDRESS", "CLIENT ADDRESS", ""), rows)
+
+
+async def _while_catching_up(
+    client: ClusterClient,
+    wanted: int | str,
+    change: Callable[[float], Awaitable[MembershipStatus]],
+    remote: Remote,
+    out: Output,
+) -> MembershipStatus:
+    """Add or promote a member. No request waits very long, so repeat it as long as that member makes progress.
+
+    :param change: makes an attempt, with a timeout.
+    """
+    clock, progress = client.clock, None
+    end = clock.seconds() + (remote.timeout or math.inf)
+    while True:
+        started = clock.seconds()
+        try:
+            return await _with_progress(client, wanted, change(min(end - started, LONG_TIMEOUT)), out)
+        except (OutcomeUnknown, MembershipRefused):
+            if not started + 0.9 * LONG_TIMEOUT <= clock.seconds() < end - 1:  # it has ended for another reason
+                raise
+            before, progress = progress, await _progress_of(client, wanted)
+            if progress is None or progress == before:
+                raise
+            out.note(f"node {wanted} still catches up: {progress[0]}")
+
+
+async def _progress_of(client: ClusterClient, wanted: int | str) -> tuple[str, int] | None:
+    """Return why a member is not ready, and what it has applied; None if it does not respond."""
+    with suppress(ConsensusError):
+        for each in (await client.cluster()).members:
+            if wanted in (each.node_id, each.name) and each.status and not each.silence:
+                return each.status.not_ready, each.status.last_applied
+    return None
 
 
 async def _with_progress(
@@ -231,10 +268,11 @@ def add_command(
     """
 
     async def add(client: ClusterClient) -> MembershipStatus:
-        def change() -> Deferred[MembershipStatus]:
-            return client.add_member(node, peer_address, client_address, role=role, timeout=remote.long_timeout)
+        def change(timeout: float) -> Awaitable[MembershipStatus]:
+            attempt = partial(client.add_member, node, peer_address, client_address, role=role, timeout=timeout)
+            return _once_it_responds(client, attempt, remote, out)
 
-        return await _with_progress(client, node, _once_it_responds(client, change, remote, out), out)
+        return await _while_catching_up(client, node, change, remote, out)
 
     _show(_change(remote, add), out)
 
@@ -246,12 +284,13 @@ def promote_command(remote: Remote, out: Output, member: str) -> None:
     """Give a learner a vote, once it has caught up. MEMBER is an id or a name."""
 
     async def promote(client: ClusterClient) -> MembershipStatus:
-        found = await _find(client, member)
-        return await _with_progress(
-            client, found.node_id, client.promote_member(found.node_id, timeout=remote.long_timeout), out
-        )
+        return await _promote(client, (await _find(client, member)).node_id, remote, out)
 
     _show(_change(remote, promote), out)
+
+
+def _promote(client: ClusterClient, node_id: int, remote: Remote, out: Output) -> Awaitable[MembershipStatus]:
+    return _while_catching_up(client, node_id, lambda limit: client.promote_member(node_id, timeout=limit), remote, out)
 
 
 @member_command.command("move")
@@ -289,11 +328,7 @@ def replace_command(remote: Remote, out: Output, member: str, peer_address: str)
             client, lambda: client.replace_member(found.node_id, peer_address, timeout=remote.long_timeout), remote, out
         )
         new = next(each for each in membership.members if each.name == found.name)
-        if not new.auto_promote:
-            return membership
-        return await _with_progress(
-            client, new.node_id, client.promote_member(new.node_id, timeout=remote.long_timeout), out
-        )
+        return await _promote(client, new.node_id, remote, out) if new.auto_promote else membership
 
     _show(_change(remote, replace), out)
 
@@ -361,7 +396,7 @@ def snapshot_command(ctx: click.Context, remote: Remote, out: Output, members: t
         responses = await query_members(client, remote)
         return all([await _snapshot(client, each, responses, remote, out) for each in wanted])
 
-    if not remote.ask(save):
+    if not remote.ask_for_snapshot(save, out):
         ctx.exit(ExitCode.UNAVAILABLE)
 
 
@@ -373,7 +408,7 @@ async def _snapshot(
     error = next((each.error for each in responses if each.address == member.client_address), None)
     if address is not None:
         try:
-            position = await client.at(address).snapshot(member.node_id, timeout=remote.long_timeout)
+            position = await client.at(address).snapshot(member.node_id, timeout=remote.timeout)
         except ConsensusError as failure:
             error = failure
         else:

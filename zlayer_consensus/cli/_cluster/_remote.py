@@ -20,6 +20,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
+from ..._callers.timeouts import MAX_TIMEOUT
 from ..._util.clock import install_monotonic_clock
 from ...client import DEFAULT_ENDPOINTS, ClusterClient, JsonClient, Settings, find_settings
 from ...errors import (
@@ -41,8 +42,9 @@ from .._output import Output
 _T = TypeVar("_T")
 _Client = TypeVar("_Client", bound=ClusterClient)
 _TIMEOUT = 10.0
-_LONG_TIMEOUT = 300.0
+LONG_TIMEOUT = 300.0
 """The timeout for long operations in seconds, which is also the longest that a node accepts."""
+_PROGRESS_INTERVAL = 5.0
 _COMPLETION_TIMEOUT = 1.0
 _CLOSE_TIMEOUT = 2.0
 """Seconds that an interrupted command has to close its connections."""
@@ -141,7 +143,7 @@ class Remote(Settings):
     @property
     def long_timeout(self) -> float:
         """The timeout in seconds for long operations."""
-        return self.timeout or _LONG_TIMEOUT
+        return self.timeout or LONG_TIMEOUT
 
     def ask(self, action: Callable[[JsonClient], Awaitable[_T]]) -> _T:
         """Run a coroutine function with a client of whichever application the cluster runs, and return the result.
@@ -149,6 +151,23 @@ class Remote(Settings):
         :raises CommandFailed: if a request fails. The text says what to do next.
         """
         return self.ask_with(JsonClient, lambda client, _reactor: action(client))
+
+    def ask_for_snapshot(self, action: Callable[[JsonClient], Awaitable[_T]], out: Output) -> _T:
+        """Like :meth:`ask`, for calls that wait for a snapshot. Its progress is shown every few seconds."""
+
+        def ask(client: JsonClient) -> Awaitable[_T]:
+            due = 0.0
+
+            def show(line: str) -> None:
+                nonlocal due
+                if client.clock.seconds() >= due:
+                    due = client.clock.seconds() + _PROGRESS_INTERVAL
+                    out.note(line)
+
+            client.report_progress(show)
+            return action(client)
+
+        return self.ask(ask)
 
     def ask_with(self, kind: type[_Client], action: Callable[[_Client, Any], Awaitable[_T]]) -> _T:
         """Like :meth:`ask`, with a client of that class. The function gets the reactor, too."""
@@ -271,8 +290,8 @@ def cluster_options(command: Callable[..., Any], *, own_timeout: bool = False) -
 
 
 def _seconds(_ctx: click.Context, _param: click.Parameter, value: float | None) -> float | None:
-    if value is not None and not 0.1 <= value <= _LONG_TIMEOUT:  # which is false for nan, too
-        raise click.BadParameter(f"{value} is not from 0.1 to {_LONG_TIMEOUT:g}")
+    if value is not None and not 0.1 <= value <= MAX_TIMEOUT:  # which is false for nan, too
+        raise click.BadParameter(f"{value} is not from 0.1 to {MAX_TIMEOUT}")
     return value
 
 
@@ -343,7 +362,7 @@ _TIMEOUT_OPTION = click.option(
     type=float,
     callback=_seconds,
     metavar="SECONDS",
-    help=f"How long a request may take; by default {_TIMEOUT:g}, or {_LONG_TIMEOUT:g} for long operations.",
+    help=f"How long a request may take; by default {_TIMEOUT:g}, or {LONG_TIMEOUT:g} without progress in a long one.",
 )
 _NAMES = tuple(inspect.signature(find_settings).parameters)
 

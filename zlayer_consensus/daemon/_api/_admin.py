@@ -30,6 +30,7 @@ from ...errors import TargetMismatch
 from ...node import ConsensusNode
 from ._monitoring._components import Components
 from ._monitoring._status import full_status
+from ._progress import with_progress
 from ._web._access import principal_of
 from ._web._routes import route
 
@@ -212,7 +213,7 @@ class AdminApi:
         wanted = read_json(request, _Snapshot).id
         if wanted not in (0, self._node.node_id):
             raise TargetMismatch(self._node.node_id, wanted)
-        position = await self._node.snapshot()
+        position = await with_progress(request, self._node, self._node.snapshot())
         return reply_json(request, {"snapshot": to_builtins(position)})
 
     @route("POST", "/v1/check", ADMINISTER)

@@ -11,9 +11,10 @@ from twisted.web.iweb import IRequest
 
 from ..._access.admission import RequestKind
 from ..._access.rights import Right
-from ..._http import READ_OPTIONS, Options, Outflow, Policy
+from ..._http import READ_OPTIONS, Options, Outflow, Policy, to_json
 from ...errors import Overloaded
 from ...node import BackupReader, ConsensusNode
+from ._progress import with_progress
 from ._web._access import principal_of
 from ._web._routes import route
 
@@ -35,7 +36,7 @@ class BackupApi:
 
     @route("GET", "/v1/backup", Policy(Right.READ, RequestKind.ADMINISTRATION, "administration"))
     async def backup(self, request: IRequest) -> bytes:
-        """Serve ``GET /v1/backup``. An error after the first byte aborts the connection."""
+        """Serve ``GET /v1/backup``. An error after the first byte of the file aborts the connection."""
         options = Options(request.uri, READ_OPTIONS)
         stale = options.stale
         client = principal_of(request).name
@@ -44,16 +45,19 @@ class BackupApi:
         self._served.add(client)
         try:
             opening = self._node.serving.open_backup(stale=stale, **options.keywords)
-            with closing(await opening) as backup:
+            with closing(await with_progress(request, self._node, opening)) as backup:
                 await self._send(request, backup)
         finally:
             self._served.remove(client)
         return b""
 
     async def _send(self, request: Any, backup: BackupReader) -> None:
-        request.setHeader(b"content-type", b"application/octet-stream")
-        request.setHeader(b"content-length", b"%d" % backup.size)
-        request.setHeader(b"x-zlayer-index", b"%d" % backup.index)
+        if request.startedWriting:  # with the progress
+            request.write(to_json({"index": backup.index, "bytes": backup.size}))
+        else:
+            request.setHeader(b"content-type", b"application/octet-stream")
+            request.setHeader(b"content-length", b"%d" % backup.size)
+            request.setHeader(b"x-zlayer-index", b"%d" % backup.index)
         outflow = Outflow(request, self._clock)
         try:
             while data := await backup.read():

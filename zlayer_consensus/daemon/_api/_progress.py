@@ -1,0 +1,41 @@
+"""Reports the progress of a snapshot to a client that waits for it, so that neither it nor a proxy gives up."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Any, Final, TypeVar
+
+from ..._http import STREAM_HEADERS
+from ...node import ConsensusNode
+
+_T = TypeVar("_T")
+_HEADER: Final = b"x-zlayer-progress"
+_RESPONSE_HEADERS: Final = {_HEADER: b"yes", b"content-type": b"application/octet-stream", **STREAM_HEADERS}
+_INTERVAL: Final = 1.0
+
+
+async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T]) -> _T:
+    """Wait for something that needs a snapshot. If the client has asked for it, send a line whenever that has advanced.
+
+    The first line starts the response, with status 200. The route's result, or its error, then follows as a line of
+    JSON. A snapshot that hangs sends nothing, so the client's timeout ends the wait.
+    """
+    if request.getHeader(_HEADER) != b"yes":
+        return await waiting
+
+    def report(before: str) -> None:
+        nonlocal timer
+        progress = node.serving.snapshot_progress
+        timer = node.clock.callLater(_INTERVAL, report, progress)
+        if progress in (before, ""):
+            return
+        if not request.startedWriting:
+            for name, value in _RESPONSE_HEADERS.items():
+                request.setHeader(name, value)
+        request.write(f"node {node.node_id} {progress}\n".encode())
+
+    timer: Any = node.clock.callLater(_INTERVAL, report, node.serving.snapshot_progress)
+    try:
+        return await waiting
+    finally:
+        timer.cancel()
