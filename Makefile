@@ -111,6 +111,8 @@ test: venv ## Run all checks, and the tests that are not slow
 # How long the torture lasts, and what it does: make acceptance SECONDS=600 SEED=7
 SECONDS ?= 120
 SEED ?= 1
+# The size of the large database. Its run takes 25 times as much disk.
+GIGABYTES ?= 2
 
 acceptance: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
 	@$(BIN)/python -m tests.programs.acceptance.responses --seed $(SEED)
@@ -125,6 +127,7 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.programs.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.programs.acceptance.large_log
 	@$(BIN)/python -m tests.programs.acceptance.migration
+	@$(BIN)/python -m tests.programs.acceptance.large_database --gigabytes $(GIGABYTES)
 	@$(BIN)/python -m tests.programs.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.programs.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.programs.acceptance.torture --seconds $(SECONDS) --seed $(SEED)

@@ -107,6 +107,8 @@ spec:
             - name: ZCONSENSUS_NODE__NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
           ports: [{name: peer, containerPort: 7001}, {name: client, containerPort: 8001}]
+          resources:
+            requests: {memory: 1Gi} # enough for any database; fields and keys are in memory, and may need more
           lifecycle:
             preStop: {sleep: {seconds: 5}} # it serves until the service has stopped sending it requests
           livenessProbe:
@@ -138,4 +140,4 @@ spec:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
-        resources: {requests: {storage: 10Gi}}
+        resources: {requests: {storage: 20Gi}} # seven times a database in SQLite, plus 1 GB: enough for 2.9 GB

@@ -65,7 +65,8 @@ kubectl() {
     case "$*" in
         apply*) echo apply; code=$after ;;
         *undo*) echo undo ;;
-        rollout*) return $is_stuck ;;
+        rollout*) waits=$((waits + 1)); [ $waits -gt $timeouts ] ;;
+        "get statefulset"*) echo $updated | cut -d , -f $waits ;;
         get*) printf 'pod/zconsensus-%s\\n' 0 1 2 ;;
         wait*zconsensus-$down*) return 1 ;;
         wait*) ;;
@@ -73,7 +74,7 @@ kubectl() {
         *) return $code ;;
     esac
 }
-code=$1 after=$2 is_stuck=$3 release=$4 down=$5
+code=$1 after=$2 timeouts=$3 release=$4 down=$5 updated=$6 waits=0
 . "$0"
 """
 
@@ -103,9 +104,21 @@ def test_rollout_ships_a_fix_while_only_the_pod_that_it_replaces_first_is_down()
     assert roll_out(14, 0, False, {}, down=2) == (0, "apply")
 
 
-def roll_out(before: int, after: int, is_stuck: bool, release: dict[str, Any], down: int) -> tuple[object, ...]:
-    """Return the script's exit code and its actions. ``down`` is the pod for which ``status`` may exit with 14."""
+@pytest.mark.parametrize(("replaced", "code"), [("2,3", 0), ("2,2", 1), ("1,2", 1)])
+def test_rollout_waits_beyond_its_timeout_only_while_further_pods_are_replaced(replaced: str, code: int) -> None:
+    assert roll_out(0, 0, 2, {}, down=1, replaced=replaced) == (code, "apply")
+
+
+def roll_out(
+    before: int, after: int, timeouts: int, release: dict[str, Any], down: int, replaced: str = "1"
+) -> tuple[object, ...]:
+    """Return the script's exit code and its actions.
+
+    :param timeouts: how often waiting for the rollout times out.
+    :param down: the pod for which ``status`` may exit with 14.
+    :param replaced: how many pods are replaced at each timeout, with commas.
+    """
     reported = msgspec.json.encode(ReleaseStatus("id", **release)).decode()
-    arguments = map(str, [DEPLOY / "rollout.sh", before, after, int(is_stuck), reported, down])
+    arguments = map(str, [DEPLOY / "rollout.sh", before, after, int(timeouts), reported, down, replaced])
     done = subprocess.run(["sh", "-c", KUBECTL, *arguments], capture_output=True, text=True, check=False)
     return done.returncode, *done.stdout.split()

@@ -15,7 +15,17 @@ from tests.kits.real_nodes.forked_cluster import ForkedCluster
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from zlayer_consensus.errors import ProposalTooLarge
 
-from . import full_disks, interrupted_transfer, kill_all, large_log, memory, responses, snapshot_load, torture
+from . import (
+    full_disks,
+    interrupted_transfer,
+    kill_all,
+    large_database,
+    large_log,
+    memory,
+    responses,
+    snapshot_load,
+    torture,
+)
 from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE, Harness
 from ._timers import APPLICATIONS
 from .catch_up import CatchUp, settings
@@ -104,6 +114,11 @@ class ScenarioTests(TestCase):
         harness.report = messages.append
         await large_log.LargeLog(harness, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", messages[-1])
+
+    async def test_large_database_goes_through_a_deploy_a_backup_and_an_absence_without_a_transfer(self) -> None:
+        """The member misses more than ``max_in_snapshot_log_to_keep`` entries."""
+        raft = {"probation": 1, "max_in_snapshot_log_to_keep": 10}
+        await large_database.LargeDatabase(self.harness(raft, {}, large_database.APPLICATION), 20e6, absence=1).run()
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
     async def test_memory_does_not_grow_while_clients_and_members_join_and_leave(self) -> None:
