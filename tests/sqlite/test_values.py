@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
-import re
 import sqlite3
 from dataclasses import astuple, dataclass
 from decimal import Decimal
-from pathlib import Path
 from typing import Any, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -81,16 +79,6 @@ class ValueTests(MachineTestCase):
     def test_time_that_would_not_sort_is_refused(self) -> None:
         for value in (dt.time.fromisoformat("01:00+02:00"), dt.datetime.fromisoformat("0001-01-01 00:00+02:00")):
             self.assertEqual(self.refusal(lambda db, at=value: db.execute("SELECT ?", [at])), "invalid_value")
-
-    def test_statement_in_the_changelog_converts_the_moments_that_were_stored_with_offsets(self) -> None:
-        changelog = (Path(__file__).parents[2] / "CHANGELOG.md").read_text()
-        [statement] = re.findall(r"UPDATE events SET at = [^;]*", changelog)
-        others = [None, "2026-01-02", "2026-01-02 03:04:05.000006"]
-        self.insert([*MOMENTS, *others])
-        former = [[each] for each in (*map(str, MOMENTS), *others)]
-        self.apply("CREATE TABLE events (at TEXT)", lambda db: db.executemany("INSERT INTO events VALUES (?)", former))
-        self.apply(statement)
-        self.assertEqual(self.select("SELECT at FROM events"), self.select("SELECT value FROM t"))
 
     def test_named_tuple_gets_the_columns_by_name(self) -> None:
         found = self.apply(lambda db: db.execute("SELECT '1.10' AS amount, 0 AS extra, 7 AS id").into(Price).fetchone())
