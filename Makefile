@@ -11,7 +11,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install venv lint format docs unit coverage pythons trial test test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
+.PHONY: help install venv lint format docs test check coverage pythons lowest trial test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -51,12 +51,12 @@ docs: venv ## Build the documentation into docs/_build/html; a warning is an err
 
 PYTEST := $(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist worksteal
 
-unit: venv ## Run the tests of `make test` alone, on all cores: make unit TESTS=tests/cli
-	@$(PYTEST) -m "not slow" $(TESTS)
+test: venv ## Run the tests that are not slow, on all cores: make test TESTS=tests/cli
+	@$(PYTEST) $(TESTS)
 
 coverage: venv ## Report which branches the tests of `make test` never take: make coverage TESTS=tests/raft
 	@$(BIN)/coverage erase
-	@$(BIN)/coverage run -m pytest --quiet --no-header --numprocesses auto --dist worksteal -m "not slow" $(TESTS)
+	@$(BIN)/coverage run -m pytest --quiet --no-header --numprocesses auto --dist worksteal $(TESTS)
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage report --show-missing --skip-covered
 
@@ -80,8 +80,21 @@ pythons: ## Run the tests of `make test` with Python 3.13, and some with 3.12 an
 	        python=$$conda/bin/python; }; \
 	    tests='$(VERSION_DEPENDENT)'; [ $$version != $(FULLY_TESTED) ] || tests=; \
 	    echo "With $$python:"; \
-	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version unit TESTS="$(or $(TESTS),$$tests)" || exit 1; \
+	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version test TESTS="$(or $(TESTS),$$tests)" || exit 1; \
 	done
+
+# Those that depend most on our dependencies.
+DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/kv/etcd/test_grpc.py tests/sqlite/test_machine.py
+LOWEST := $(VENV)-lowest
+
+# The constraints are the lower bounds in setup.cfg, without those of the extra dev.
+lowest: ## Run the demo and some tests with the lowest versions that setup.cfg allows, extras included
+	@$(PYTHON) -m venv $(LOWEST)
+	@sed -n -E '/^dev =/q; s/^    ([A-Za-z0-9_.-]+)(\[.*\])?>=([0-9.]+).*/\1==\3/p' setup.cfg >$(LOWEST)/constraints.txt
+	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
+	    --constraint $(LOWEST)/constraints.txt --editable '.[grpc,quic,sqlite]' pytest hypothesis pydantic
+	@$(LOWEST)/bin/python -m zlayer_consensus.cli._demo
+	@$(LOWEST)/bin/python -m pytest --quiet --no-header $(DEPENDENCY_TESTS)
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
 trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.cli
@@ -102,11 +115,9 @@ soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS
 promises: venv ## Take an application through deploys, restarts and floods, on all cores: make promises SEEDS=1..200
 	@$(BIN)/python -m tests.promises $(or $(SEEDS),1..200)
 
-# Types and documentation take one core each; the simulator then has those that are free. The tests come last, so that
-# their closing line is the last of the output.
-test: venv ## Run all checks, and the tests that are not slow
+# Types and documentation take one core each; the simulator then has those that are free.
+check: venv ## Run the checks beside the tests: lint, types, the manual, and some seeds of the simulator
 	@$(MAKE) --no-print-directory --jobs=2 lint docs simulate
-	@$(MAKE) --no-print-directory unit
 
 # How long the torture lasts, and what it does: make acceptance SECONDS=600 SEED=7
 SECONDS ?= 120

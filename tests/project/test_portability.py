@@ -87,9 +87,9 @@ class MakefileTests(SynchronousTestCase):
         return installed
 
     def test_makefile_needs_only_posix_tools(self) -> None:
-        self.make("help", "demo", "test")
+        self.make("help", "demo", "test", "check")
 
-    def test_demo_installs_few_packages_and_the_checks_add_their_tools(self) -> None:
+    def test_demo_installs_few_packages_and_the_tests_add_their_tools(self) -> None:
         self.assertEqual(self.make("demo", "install", "test"), [". pytest", ".[dev]"])
 
     def test_demo_installs_nothing_after_the_checks(self) -> None:

@@ -2,7 +2,7 @@
 
 Twisted then chooses the ``select`` reactor, as it does on macOS. To run any tests in this way::
 
-    PYTHONPATH=$PWD/tests/kits/without_linux make unit
+    PYTHONPATH=$PWD/tests/kits/without_linux make test
 """
 
 import errno
