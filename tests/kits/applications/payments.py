@@ -58,6 +58,10 @@ class InFields(zc.Replicated):
         return self.accounts[number]
 
     @zc.query
+    def lookup_many(self, numbers: list[int]) -> list[Account]:
+        return [self.accounts[number] for number in numbers]
+
+    @zc.query
     def count_payments(self) -> int:
         return len(self.payments)
 
@@ -68,7 +72,7 @@ class InFields(zc.Replicated):
 
 
 class InDatabase(ReplicatedDatabase):
-    """The same methods as :class:`InFields`."""
+    """The same payments and lookups as in :class:`InFields`."""
 
     migrations = {
         1: """

@@ -29,6 +29,7 @@ from ._overload import measure_overload
 from ._payments import measure_payments, missing_postgresql
 from ._propose import measure_proposals, missing_pysyncobj
 from ._protocols import measure_protocols, missing_h2load
+from ._reads import measure_reads
 from ._report import TABLES, Column, cells, save
 from ._requests import CONNECTIONS, KINDS, TARGET_ROLES, cases, measure_requests
 from ._sizes import measure_keys, measure_nodes
@@ -93,6 +94,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "payments":
             accounts, duration = (1000, seconds / 5) if quick else (100_000, seconds)
             yield from measure_payments(home, accounts, options.rounds, duration, options.against)
+        case "reads":
+            yield from measure_reads(home, 1000 if quick else 100_000, options.rounds, seconds / (10 if quick else 2))
         case "callers":
             yield from measure_callers(home, options.rounds, seconds / 5 if quick else seconds)
         case "requests":

@@ -75,8 +75,23 @@ def with_asyncio(connect: Callable[[], Any]) -> None:
     asyncio.run(serve())
 
 
-def _with_threads(client: Any) -> None:
-    with client:
+def with_twisted(connect: Callable[[Any], Any]) -> None:
+    """The same in Twisted; ``connect`` gets the reactor."""
+    from twisted.internet import defer, task, threads
+
+    async def serve(reactor: Any) -> None:
+        async with connect(reactor) as client:
+            while line := await threads.deferToThread(sys.stdin.readline):
+                run = _Run(client, line)
+                await defer.gatherResults([defer.Deferred.fromCoroutine(run.call()) for _ in range(run.count)])
+                run.report()
+
+    task.react(serve)
+
+
+def with_threads(connection: Any) -> None:
+    """The same in threads, with the client that ``with connection`` gives."""
+    with connection as client:
         for line in sys.stdin:
             run = _Run(client, line)
             ready = Barrier(run.count, run.start)  # starting the threads is not measured
@@ -96,11 +111,11 @@ def main(name: str, host: str, port: str) -> None:
         case "blocking.KeyValueClient":
             from zlayer_consensus import blocking
 
-            _with_threads(blocking.KeyValueClient([address]))
+            with_threads(blocking.KeyValueClient([address]))
         case "aetcd":
             with_asyncio(lambda: import_module("aetcd").Client(host, int(port)))
         case "etcd3":
-            _with_threads(import_module("etcd3").client(host, int(port)))
+            with_threads(import_module("etcd3").client(host, int(port)))
 
 
 if __name__ == "__main__":

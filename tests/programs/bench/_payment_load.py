@@ -1,22 +1,24 @@
 """``python -m tests.programs.bench._payment_load WAY ADDRESS ACCOUNTS CONNECTIONS``: makes payments and lookups.
 
 ``WAY`` is ``fields`` or ``SQLite`` for a class, and ``statements`` or ``stored function`` for PostgreSQL, to which it
-opens so many connections. Input and output are as in :mod:`._client_load`. It imports only the library that it uses.
+opens so many connections. With ``node_service`` or ``blocking.Node`` the program embeds a node, and ``ADDRESS`` is its id,
+the members and its directory, as JSON. Input and output are as in :mod:`._client_load`. It imports only the library that it uses.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import random
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
 
-from ._client_load import with_asyncio
+from ._client_load import with_asyncio, with_threads, with_twisted
 
 __all__ = ["CENTS", "SCHEMA"]
 
@@ -56,6 +58,10 @@ async def _look_up(connection: Any, number: int) -> None:
         raise KeyError(number)
 
 
+def _ten(accounts: int) -> list[int]:
+    return random.sample(range(accounts), 10)
+
+
 @asynccontextmanager
 async def _postgresql(way: str, url: str, accounts: int, connections: int) -> AsyncIterator[SimpleNamespace]:
     # The pool of asyncpg would slow PostgreSQL down: after each use, it starts a task that resets the connection.
@@ -68,8 +74,18 @@ async def _postgresql(way: str, url: str, accounts: int, connections: int) -> As
             await function(connection, random.randrange(accounts))
             idle.append(connection)
 
+    async def ten_lookups() -> None:
+        for number in _ten(accounts):
+            await _look_up(idle[0], number)
+
+    async def lookup_of_ten() -> None:
+        if len(await idle[0].fetch("SELECT owner, balance FROM accounts WHERE id = ANY($1)", _ten(accounts))) != 10:
+            raise KeyError("one of ten accounts")
+
     pay = {"statements": _pay_by_statements, "stored function": _pay_by_function}[way]
-    yield SimpleNamespace(payment=partial(call, pay), lookup=partial(call, _look_up))
+    yield SimpleNamespace(
+        payment=partial(call, pay), lookup=partial(call, _look_up), ten_lookups=ten_lookups, lookup_of_ten=lookup_of_ten
+    )
     for each in idle:
         await each.close()
 
@@ -85,13 +101,45 @@ async def _class(way: str, address: str, accounts: int) -> AsyncIterator[SimpleN
         yield SimpleNamespace(
             payment=lambda: client.propose(kind.pay(random.randrange(accounts), CENTS, _REFERENCE)),
             lookup=lambda: client.query(kind.lookup(random.randrange(accounts))),
+            lookup_of_ten=lambda: client.query(kind.lookup_many(_ten(accounts))),
         )
+
+
+def _embedded(way: str, address: str, accounts: int) -> None:
+    import zlayer_consensus as zc
+    from tests.kits.applications.payments import InFields
+    from zlayer_consensus import blocking
+
+    def reads(node: Any) -> SimpleNamespace:
+        def lookup(state: InFields) -> object:
+            return state.accounts[random.randrange(accounts)]
+
+        read = partial(node.read_state, lookup)
+        return SimpleNamespace(lookup=read, stale_lookup=partial(read, stale=True))
+
+    @asynccontextmanager
+    async def in_twisted(reactor: Any) -> AsyncIterator[SimpleNamespace]:
+        service = zc.node_service(node_id, members, directory, InFields, reactor=reactor)
+        service.startService()
+        await service.node.wait_for_leader(timeout=60)
+        yield reads(service.node)
+        await service.stopService()
+
+    node_id, rows, directory = json.loads(address)
+    members = [zc.InitialMember(*row) for row in rows]
+    if way == "node_service":
+        with_twisted(in_twisted)
+    else:
+        with blocking.Node(node_id, members, directory, InFields) as node:
+            with_threads(nullcontext(reads(node)))
 
 
 def main(way: str, address: str, accounts: str, connections: str) -> None:
     """Make calls until the input ends."""
     if way in ("fields", "SQLite"):
         with_asyncio(lambda: _class(way, address, int(accounts)))
+    elif way in ("node_service", "blocking.Node"):
+        _embedded(way, address, int(accounts))
     else:
         with_asyncio(lambda: _postgresql(way, address, int(accounts), int(connections)))
 

@@ -22,7 +22,16 @@ from ._clusters import Checkout
 from ._measure import OURS, Row, measure_in_rounds
 from ._payment_load import CENTS, SCHEMA
 
-__all__ = ["CALLERS", "WORKERS", "measure_payments", "missing_postgresql"]
+__all__ = [
+    "CALLERS",
+    "WORKERS",
+    "Bank",
+    "Program",
+    "in_class",
+    "in_postgresql",
+    "measure_payments",
+    "missing_postgresql",
+]
 
 CALLERS: Final = (1, 16, 256)
 """The numbers of callers that share a client."""
@@ -33,12 +42,13 @@ _ACCOUNTS_PER_CALL: Final = 5000
 
 
 @attrs.define
-class _Bank:
+class Bank:
     """A running system whose accounts are open.
 
     :ivar ways: how :mod:`._payment_load` can pay there. Lookups are the same for all, so they use the first.
     :ivar modules: the directory from which its clients import their code.
     :ivar totals: returns the number of stored payments, and the cents that have left the accounts.
+    :ivar cluster: the nodes, unless it is PostgreSQL.
     :ivar acknowledged: the number of payments that it has acknowledged.
     """
 
@@ -47,6 +57,7 @@ class _Bank:
     address: str
     modules: str
     totals: Callable[[], tuple[int, int]]
+    cluster: Checkout | None = None
     acknowledged: int = 0
 
     def verify(self) -> None:
@@ -56,10 +67,10 @@ class _Bank:
             raise RuntimeError(f"{self.name} ({self.ways[0]}) has {found} payments and cents instead of {expected}")
 
 
-class _Program(Processes):
+class Program(Processes):
     """Processes that call a bank in one way."""
 
-    def __init__(self, bank: _Bank, way: str, accounts: int, processes: int) -> None:
+    def __init__(self, bank: Bank, way: str, accounts: int, processes: int) -> None:
         self.bank, self.way = bank, way
         arguments = [way, bank.address, str(accounts), str(_CONNECTIONS // processes)]
         super().__init__([sys.executable, "-m", f"{__package__}._payment_load", *arguments], processes, bank.modules)
@@ -85,10 +96,10 @@ def measure_payments(
     """
     rows: dict[tuple[str, str, str], Row] = {}
     with ExitStack() as stack:
-        banks = [] if missing_postgresql() else [stack.enter_context(_in_postgresql(accounts))]
+        banks = [] if missing_postgresql() else [stack.enter_context(in_postgresql(accounts))]
         for way in ("fields", "SQLite"):
             for source in (None, against) if against else (None,):
-                banks.append(stack.enter_context(_in_class(f"{directory}/{len(banks)}", source, way, accounts)))
+                banks.append(stack.enter_context(in_class(f"{directory}/{len(banks)}", source, way, accounts)))
         os.sync()  # or the first rounds would wait for the writing back of the accounts
         for processes, cases in (1, {str(count): count for count in CALLERS}), (WORKERS, {"workers": 1}):
             with _programs(banks, accounts, processes) as programs:
@@ -103,30 +114,31 @@ def measure_payments(
 
 
 def _compare(
-    programs: Sequence[_Program], count: int, rounds: int, seconds: float
+    programs: Sequence[Program], count: int, rounds: int, seconds: float
 ) -> Iterator[tuple[tuple[str, str, str], Row]]:
     """Measure the programs by turns, with ``count`` callers in each process. Yield names and figures."""
     readers = [each for each in programs if each.way == each.bank.ways[0]]
     for kind, some in ("payment", programs), ("lookup", readers):
-        measure = partial(_Program.measure, kind=kind, count=count, seconds=seconds)
+        measure = partial(Program.measure, kind=kind, count=count, seconds=seconds)
         medians = measure_in_rounds({f"{each.bank.name}, {each.way}": each for each in some}, rounds, measure)
         for program, found in zip(some, medians, strict=True):
             yield (kind, program.bank.name, program.way), found
 
 
 @contextmanager
-def _programs(banks: Sequence[_Bank], accounts: int, processes: int) -> Iterator[list[_Program]]:
+def _programs(banks: Sequence[Bank], accounts: int, processes: int) -> Iterator[list[Program]]:
     with ExitStack() as stack:
         programs = []
         for bank in banks:
             for way in bank.ways:
-                programs.append(stack.enter_context(closing(_Program(bank, way, accounts, processes))))
+                programs.append(stack.enter_context(closing(Program(bank, way, accounts, processes))))
                 programs[-1].call("payment", 1, 0)  # so that no process still starts while another is measured
         yield programs
 
 
 @contextmanager
-def _in_postgresql(accounts: int) -> Iterator[_Bank]:
+def in_postgresql(accounts: int) -> Iterator[Bank]:
+    """Run PostgreSQL with so many accounts."""
     with _postgresql.replicated() as url:
         execute = partial(_postgresql.execute, url)
         execute(SCHEMA)
@@ -137,11 +149,12 @@ def _in_postgresql(accounts: int) -> Iterator[_Bank]:
             spent = execute(f"SELECT sum({BALANCE} - balance) FROM accounts")
             return int(execute("SELECT count(*) FROM payments")), int(spent)
 
-        yield _Bank(f"PostgreSQL {_postgresql.version()}", ["statements", "stored function"], url, str(ROOT), totals)
+        yield Bank(f"PostgreSQL {_postgresql.version()}", ["statements", "stored function"], url, str(ROOT), totals)
 
 
 @contextmanager
-def _in_class(directory: str, source: str | None, way: str, accounts: int) -> Iterator[_Bank]:
+def in_class(directory: str, source: str | None, way: str, accounts: int) -> Iterator[Bank]:
+    """Run three nodes with so many accounts, on the code of the checkout ``source``, by default this one."""
     kind: Any = InFields if way == "fields" else InDatabase
     ranges = [(first, min(first + _ACCOUNTS_PER_CALL, accounts)) for first in range(0, accounts, _ACCOUNTS_PER_CALL)]
     with Checkout(directory, source or str(ROOT), f"{kind.__module__}:{kind.__name__}") as cluster:
@@ -156,4 +169,4 @@ def _in_class(directory: str, source: str | None, way: str, accounts: int) -> It
             for each in ranges:
                 client.propose(kind.open(*each))
             name = f"version {cluster.status(0)['version']}" if source else OURS
-            yield _Bank(name, [way], address, cluster.modules, totals)
+            yield Bank(name, [way], address, cluster.modules, totals, cluster)

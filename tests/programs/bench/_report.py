@@ -70,6 +70,14 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("99 % (ms)", "p99_ms_1"),
         Column("steal (%)", "steal_percent"),
     ),
+    "reads": (
+        Column("read", "read", 18),
+        _CLUSTER,
+        Column("with", "way", 31),
+        Column("50 % (µs)", "p50_us"),
+        Column("99 % (µs)", "p99_us"),
+        Column("steal (%)", "steal_percent"),
+    ),
     "callers": (
         Column("callers", "callers", 20),
         Column("put", "put_share", 4),
