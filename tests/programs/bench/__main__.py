@@ -35,7 +35,6 @@ from ._requests import CONNECTIONS, KINDS, TARGET_ROLES, cases, measure_requests
 from ._sizes import measure_keys, measure_nodes
 from ._sqlite import measure_sqlite
 from ._toolkit import measure_toolkit
-from ._types import measure_types
 from ._wan import measure_wan, missing_wan
 
 
@@ -117,8 +116,6 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
             yield from measure_live_queries(home, 500 if quick else 10_000, (1 if quick else 5) * seconds)
         case "overload":
             yield from measure_overload(home, (10 if quick else 20) * seconds, options.against)
-        case "types":
-            yield from measure_types(home, 10_000 if quick else 100_000, options.rounds, seconds)
         case "sqlite":
             applications = ["objects", "small"] if quick else ["objects", "small", "million", "large"]
             yield from measure_sqlite(home, applications, (3 if quick else 10) * seconds)

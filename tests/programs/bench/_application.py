@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,7 @@ from tests.kits.applications.configured import Total
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["Bucket", "Run", "Verdict", "application", "limiter", "raw", "typed"]
+__all__ = ["Run", "application", "raw", "typed"]
 
 _RETRY_SECONDS = 0.5
 
@@ -28,8 +28,6 @@ class Run(Resource):
     """POST ``[outstanding, seconds]`` proposes for this time, and responds with the summary.
 
     A command that fails is proposed again, and counted as ``failed``.
-
-    POST ``[number]`` proposes ``Limiter.fill`` with that number.
     """
 
     isLeaf = True
@@ -40,15 +38,12 @@ class Run(Resource):
         self._node = node
 
     def render_POST(self, request: IRequest) -> int:
-        count, *seconds = json.load(request.content)
+        count, seconds = json.load(request.content)
 
         def respond(summary: dict[str, float]) -> None:
             request.write(json.dumps(summary).encode())
             request.finish()
 
-        if not seconds:
-            self._node.propose(Limiter.fill(count)).addCallback(lambda _: respond({"count": count}))
-            return NOT_DONE_YET
         failed = 0
 
         def propose(applied: Callable[[], None]) -> None:
@@ -61,7 +56,7 @@ class Run(Resource):
             failed += 1
             self._node.clock.callLater(_RETRY_SECONDS, propose, applied)
 
-        Outstanding(propose, count, seconds[0], lambda summary: respond(summary | {"failed": failed}))
+        Outstanding(propose, count, seconds, lambda summary: respond(summary | {"failed": failed}))
         return NOT_DONE_YET
 
 
@@ -79,38 +74,7 @@ class Counter(zc.Replicated):
         return self.count
 
 
-@dataclass(frozen=True)
-class Verdict:
-    allowed: bool
-    left: float
-
-
-@dataclass
-class Bucket:
-    tokens: float
-    updated: int
-    hits: int = 0
-
-
-@dataclass
-class Limiter(zc.Replicated):
-    buckets: dict[str, Bucket] = field(default_factory=lambda: {"user": Bucket(1e9, 0)})
-
-    @zc.command
-    def hit(self, key: str, cost: int = 1) -> Verdict:
-        bucket = self.buckets[key]
-        bucket.tokens -= cost
-        return Verdict(bucket.tokens > 0, bucket.tokens)
-
-    @zc.command
-    def fill(self, count: int) -> None:
-        """Add so many buckets."""
-        first = len(self.buckets)
-        self.buckets |= {f"user-{n}": Bucket(n / 3, 1000 * n, n) for n in range(first, first + count)}
-
-
 application = zc.Application(Counter, resource=partial(Run, lambda: Counter.add(COMMAND)))
-limiter = zc.Application(Limiter, resource=partial(Run, lambda: Limiter.hit("user", 2)))
 raw = zc.Application(Total, types=zc.declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
 """A state machine whose commands are bytes, and need no conversion."""
 typed = zc.Application(settings.make_machine, types=settings.TYPES, resource=partial(Run, lambda: settings.SET))

@@ -10,12 +10,25 @@ from typing import Any, Final
 import zlayer_consensus as zc
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
-from ._application import Bucket, Run, Verdict
+from ._application import Run
 
 __all__ = ["BUCKETS", "large", "million", "objects", "small"]
 
 BUCKETS: Final = {"objects": 10_000, "small": 10_000, "million": 1_000_000, "large": 2_000_000}
 """How many buckets each application has."""
+
+
+@dataclass(frozen=True)
+class Verdict:
+    allowed: bool
+    left: float
+
+
+@dataclass
+class Bucket:
+    tokens: float
+    updated: int
+    hits: int = 0
 
 
 @dataclass

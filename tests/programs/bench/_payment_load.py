@@ -1,8 +1,9 @@
 """``python -m tests.programs.bench._payment_load WAY ADDRESS ACCOUNTS CONNECTIONS``: makes payments and lookups.
 
 ``WAY`` is ``fields`` or ``SQLite`` for a class, and ``statements`` or ``stored function`` for PostgreSQL, to which it
-opens so many connections. With ``node_service`` or ``blocking.Node`` the program embeds a node, and ``ADDRESS`` is its id,
-the members and its directory, as JSON. Input and output are as in :mod:`._client_load`. It imports only the library that it uses.
+opens so many connections. With ``node_service`` or ``blocking.Node`` the program embeds a node, and ``ADDRESS`` is its
+id, the members and its directory, as JSON. Input and output are as in :mod:`._client_load`. It imports only the library
+that it uses.
 """
 
 from __future__ import annotations

@@ -32,20 +32,12 @@ class Embedded(ZLayer):
         *,
         module: str = "_application",
         application: str = "application",
-        nodes: int = 3,
         transport: str = "",
     ) -> None:
         # The nodes import the application from their own checkout. Until 0.4.0, it was in another place.
         package = "tests.bench" if source and os.path.isfile(f"{source}/tests/bench/{module}.py") else __package__
         name = f"{package}.{module}:{application}"
-        super().__init__(directory, nodes, source=source, application=name, transport=transport)
-
-    def fill(self, objects: int) -> None:
-        """Put so many objects into the state of the application ``limiter``, in commands that are quick to apply."""
-        address = self.address(self.leader())
-        for _ in range(objects // 1000):
-            if not request_json(address, "/app", [1000]):
-                raise ConnectionError("the leader has refused a command")
+        super().__init__(directory, source=source, application=name, transport=transport)
 
     def propose(self, node: int, outstanding: int, seconds: float) -> Any:
         return request_json(self.address(node), "/app", [outstanding, seconds], timeout=seconds + 60)

@@ -23,12 +23,16 @@ def with_table(text: str, results: Mapping[str, Any]) -> str:
 
 
 def _lines(results: Mapping[str, Any]) -> list[list[str]]:
-    def find(part: str, cluster: str = "", **values: str) -> Row:
+    def find(part: str, cluster: str = "", **values: object) -> Row:
         rows: list[Row] = results.get(part, {}).get("rows", [])
         for row in rows:
             if row.get("cluster", "").startswith(cluster) and values.items() <= row.items():
                 return row
         raise LookupError(f"the README needs a row with {cluster} {values} from the part {part} of the benchmark")
+
+    def of_toolkit() -> str:
+        rates = [find("toolkit", "typed, HTTP", callers=count)["per_second"] for count in (1, 1000)]
+        return " / ".join(f"{_two_digits(each):,g}" for each in rates)
 
     def of_class(call: str, way: str) -> list[str]:
         rows = find("payments", OURS, call=call, way="fields"), find("payments", "PostgreSQL", call=call, way=way)
@@ -48,6 +52,7 @@ def _lines(results: Mapping[str, Any]) -> list[list[str]]:
     return [
         [_HEADING, OURS, *(row["cluster"].rpartition(".")[0] for row in peers)],
         ["---"] * 4,
+        ["A state machine's writes per second: 1 / 1,000 callers", of_toolkit(), "", ""],
         ["A class's writes per second: 1 / 256 callers", *of_class("payment", "statements")],
         ["The same, against a stored function", *of_class("payment", "stored function")],
         ["A class's reads", *of_class("lookup", "statements")],
@@ -62,7 +67,11 @@ def _cells(pairs: Sequence[Sequence[float]], best: Callable[[list[float]], float
     """Return a cell with our figure of each pair, and one with the peer's: two digits, and the better one in bold."""
     shown = []
     for pair in pairs:
-        rounded = [round(float(f"{each:.2g}"), 2) for each in pair]
+        rounded = [_two_digits(each) for each in pair]
         winner = best(rounded) if rounded[0] != rounded[1] else None
         shown.append([f"**{each:,g}**" if each == winner else f"{each:,g}" for each in rounded])
     return [" / ".join(cell) for cell in zip(*shown, strict=True)]
+
+
+def _two_digits(figure: float) -> float:
+    return round(float(f"{figure:.2g}"), 2)

@@ -26,6 +26,8 @@ __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
 DIRECTORY: Final = ROOT / "docs" / "benchmark"
 _RESULTS: Final = "results.json"
+_SUMMARIZED: Final = ("protocols", "requests")
+"""The parts whose rows are too many for the manual, which shows only their ratios."""
 _ROLE_NAMES: Final = {"leader": "the leader", "follower": "a follower"}
 _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 
@@ -142,7 +144,6 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("unknown outcome", "unknown"),
         Column("other errors", "other"),
     ),
-    "types": (Column("commands", "cluster", 11), *_LATENCIES, Column("objects", "objects"), *_COSTS[2:]),
     "sqlite": (
         Column("state", "cluster"),
         Column("rows", "rows", 9),
@@ -238,35 +239,27 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
             ["measured", "machine", "load before", "disk", "versions", "day", "rounds"], _machines(results)
         )
     }
-    for part in TABLES.keys() - results.keys():  # a table needs a row, even before its first measurement
-        files[f"{part}.csv"] = _table(TABLES[part], [{}])
+    for part, columns in TABLES.items():
+        rows = results.get(part, {}).get("rows")
+        if part not in _SUMMARIZED:
+            files[f"{part}.csv"] = _table(columns, rows or [{}])  # a table needs a row, even before its measurement
         if part in _CHARTS:
-            files[f"{part}.svg"] = '<svg xmlns="http://www.w3.org/2000/svg" width="0" height="0"/>\n'
-    for part, found in results.items():
-        rows = found["rows"]
-        groups: dict[str, list[Row]] = {}
-        for row in rows:
-            # The only table that is too long for one.
-            groups.setdefault(f"{part}-{row['size']}" if part == "requests" else part, []).append(row)
-        for name, group in groups.items():
-            files[f"{name}.csv"] = _table(TABLES[part], group)
-        if part in _CHARTS:
-            files[f"{part}.svg"] = _CHARTS[part](rows)
+            files[f"{part}.svg"] = _CHARTS[part](rows) if rows else '<svg xmlns="http://www.w3.org/2000/svg"/>\n'
     files["summary.csv"] = _summary({part: found["rows"] for part, found in results.items()})
     return files
 
 
 def _summary(results: Mapping[str, Sequence[Row]]) -> str:
-    """Return our throughput for values of 100 bytes as a multiple of etcd's, by the number of requests at a time."""
+    """Return our throughput as a multiple of etcd's, by the number of requests at a time."""
     ours: dict[tuple[str, int], float] = {}
     lines: dict[tuple[str, str], dict[int, str]] = {}
-    for part in ("protocols", "requests"):
+    for part in _SUMMARIZED:
         for row in results.get(part, ()):
-            if row.get("size", 100) != 100 or row["kind"] == "mixed":
+            size, at = row.get("size", 100), row.get("at", "leader")
+            if row["kind"] == "mixed" or (size != 100 and at != "leader"):
                 continue
-            what = (
-                f"{row['kind']} at {_ROLE_NAMES[row.get('at', 'leader')]}{', TLS' if row.get('tls') == 'yes' else ''}"
-            )
+            what = f"{row['kind']}{'' if size == 100 else f' of {size >> 10} KiB'} at {_ROLE_NAMES[at]}"
+            what += ", TLS" if row.get("tls") == "yes" else ""
             case = what, row["connections"]
             if row["cluster"] == OURS:
                 ours[case] = row["per_second"]
