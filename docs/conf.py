@@ -6,7 +6,7 @@ from importlib import import_module
 from importlib.metadata import metadata
 from inspect import cleandoc, isfunction
 from pathlib import Path
-from pkgutil import walk_packages
+from runpy import run_path
 from textwrap import indent
 from typing import Any
 
@@ -24,7 +24,7 @@ project_copyright = author
 release = version = _metadata["Version"]
 
 # Nothing here needs the network, so no intersphinx.
-extensions = ["sphinx.ext.autodoc"]
+extensions = ["sphinx.ext.autodoc", "sphinx.ext.viewcode"]
 autodoc_member_order = "bysource"
 # The signature line of a class with fifteen fields is unreadable with types; they stand with each parameter.
 autodoc_typehints = "description"
@@ -49,14 +49,8 @@ html_show_sphinx = False
 PACKAGE = "zlayer_consensus"
 _DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
-
-def public_names() -> dict[str, dict[str, Any]]:
-    """Return every public package with its public names, and what they stand for. Two of them are modules."""
-    found = {name: import_module(name) for name in (PACKAGE, f"{PACKAGE}.errors", f"{PACKAGE}.status")}
-    for each in walk_packages(found[PACKAGE].__path__, f"{PACKAGE}."):
-        if each.ispkg and "._" not in each.name:
-            found[each.name] = import_module(each.name)
-    return {name: {each: getattr(module, each) for each in _exported(module)} for name, module in found.items()}
+_listed = run_path(str(Path(__file__).parent.parent / "tests" / "project" / "_public_names.py"))
+public_names, is_provisional = _listed["public_names"], _listed["is_provisional"]
 
 
 def _exported(module: Any) -> list[str]:
@@ -105,7 +99,7 @@ def resolve(name: str) -> Any:
 
 
 class Public(SphinxDirective):
-    """``.. public:: package`` lists the public names of a package, and documents those that have no other place."""
+    """``.. public:: package`` lists its public names by status, and documents those that have no other place."""
 
     required_arguments = 1
 
@@ -113,8 +107,12 @@ class Public(SphinxDirective):
         package = self.arguments[0]
         elsewhere = {name for names in places().values() for name in names}
         names = homes()[package]
-        links = [f":py:obj:`{name} <{home}>`" for name, home in sorted(names.items())]
-        text = f"{cleandoc(import_module(package).__doc__ or '').splitlines()[0]}\n\n{', '.join(links)}\n\n"
+        summary = cleandoc(import_module(package).__doc__ or "").splitlines()[0]
+        text = f"``{package}``: {summary}\n\n"
+        for status in ("Stable", "Provisional"):
+            chosen = [name for name in sorted(names) if is_provisional(resolve(names[name])) == (status != "Stable")]
+            if chosen:
+                text += f"**{status}:** " + ", ".join(f":py:obj:`{name} <{names[name]}>`" for name in chosen) + "\n\n"
         for name, home in names.items():
             if home == f"{package}.{name}" and home not in elsewhere:
                 text += _documentation(home, resolve(home))
@@ -131,14 +129,15 @@ def _documentation(name: str, value: Any) -> str:
         return f".. autofunction:: {name}\n\n"
     shown = re.sub(r"(\w+\.)+", "", repr(value))
     option = f"   :value: {shown}\n" if len(shown) < 300 and "<" not in shown else ""
-    return f".. py:data:: {name}\n{option}\n{indent(_comment(name), '   ')}\n\n"
+    module, _, constant = name.rpartition(".")
+    return f".. py:data:: {constant}\n   :module: {module}\n{option}\n{indent(_comment(name), '   ')}\n\n"
 
 
 def _comment(name: str) -> str:
     """Return the docstring of a constant, from the module that defines it."""
     package, _, constant = name.rpartition(".")
     for module in sorted(each for each in sys.modules if each.startswith(f"{package}.")):
-        if hasattr(sys.modules[module], constant):
+        if getattr(sys.modules[module], constant, None) is resolve(name):
             lines = ModuleAnalyzer.for_module(module).find_attr_docs().get(("", constant))
             if lines:
                 return "\n".join(lines)
@@ -173,14 +172,28 @@ def shorten_signature(*arguments: Any) -> tuple[str, str | None] | None:
     _app, _kind, _name, value, _options, signature, returns = arguments
     if not signature:
         return None
+    if isinstance(value, type) and ":meta private:" in (value.__init__.__doc__ or ""):
+        return "", None
     if isinstance(value, type) and (value.__doc__ or "").count(":param ") >= _MANY_PARAMETERS:
         return "(...)", returns
     return _UNREADABLE_DEFAULT.sub("...", signature), returns
+
+
+def mark_provisional(_app: Sphinx, domain: str, _kind: str, content: nodes.Element) -> None:
+    """Handle ``object-description-transform``: label a provisional name, or such a member of a stable class."""
+    signature = content.parent[0]
+    if domain != "py" or "fullname" not in signature:
+        return
+    name, _, member = signature["fullname"].partition(".")
+    value = public_names().get(signature["module"], {}).get(name)
+    if is_provisional(value, member) and not (member and is_provisional(value)):
+        content.insert(0, nodes.paragraph("", "", nodes.strong(text="Provisional.")))
 
 
 def setup(app: Sphinx) -> None:
     # An interface is not a class, so autodoc shows its repr wherever it is an annotation, and has no hook for that.
     InterfaceClass.__repr__ = lambda interface: interface.__name__
     app.connect("autodoc-process-signature", shorten_signature)
+    app.connect("object-description-transform", mark_provisional)
     app.add_directive("autointerface", AutoInterface)
     app.add_directive("public", Public)

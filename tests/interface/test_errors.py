@@ -64,7 +64,8 @@ def row(kind: type[ConsensusError]) -> str:
     status = str(kind.http_status)
     if kind is NotLeader:
         code, status = f"{code}, or ``no_leader``", f"{status}, or 503"
-    cells = [f":exc:`{kind.__name__}`", code, status, str(int(kind.exit_code)), meaning]
+    public = next(each.__name__ for each in kind.__mro__ if each.__name__ in zlayer_consensus.errors.__all__)
+    cells = [f":exc:`{public}`", code, status, str(int(kind.exit_code)), meaning]
     return "   * - " + "\n     - ".join(cells) + "\n"
 
 
@@ -189,8 +190,9 @@ class DocumentationTests(SynchronousTestCase):
         )
 
     def test_page_gives_each_error_the_code_and_the_status_of_its_http_response(self) -> None:
-        rows = re.findall(r":exc:`(\w+)`\n +- (.*)\n +- (.*)\n", PAGE.read_text(encoding="utf-8"))
-        listed = {name: (codes, statuses) for name, codes, statuses in rows}
+        rows = re.findall(r":exc:`\w+`\n +- (.*)\n +- (.*)\n", PAGE.read_text(encoding="utf-8"))
+        names = [kind.__name__ for family in FAMILIES for kind in error_classes() if issubclass(kind, family)]
+        listed = dict(zip(names, rows, strict=True))
         kept = DomainError(CallFailed.code, "", {"exception": "KeyError", "text": ""})  # the result of a command
         for error, name in [*((each, type(each).__name__) for each in one_of_each()), (kept, "CallFailed")]:
             response = ErrorResponses(None).response(error, None)  # this node knows no leader

@@ -16,6 +16,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS, ROOT
 
+from . import _public_names
+
 PACKAGE = ROOT / "zlayer_consensus"
 PLUGINS = ROOT / "twisted" / "plugins"
 PLUGIN = PLUGINS / "zlayer_consensus_plugin.py"
@@ -169,11 +171,8 @@ class ApplicationImportTests(SynchronousTestCase):
 class PublicNameTests(SynchronousTestCase):
     def test_public_names_are_those_of_the_list(self) -> None:
         """Every public name has to be maintained, so adding one to ``tests/project/public_names.txt`` is a decision."""
-        listed: dict[str, set[str]] = {}
-        for block in (ROOT / "tests" / "project" / "public_names.txt").read_text(encoding="utf-8").split("\n\n"):
-            package, *names = block.split()
-            listed[package.removesuffix(":")] = set(names)
-        found = public_interface()
+        listed = {package: set(names) for package, names in _public_names.public_names().items()}
+        found = {package: names for package, names in public_interface().items() if names}
         self.assertEqual(found.keys(), listed.keys())
         self.assertEqual({package: wrong for package in found if (wrong := found[package] ^ listed[package])}, {})
 

@@ -14,6 +14,10 @@ class BaseWatchStream(Proxy[WatchStream]):
     """Keeps a watch's events until the caller has taken them, so that an interrupted read loses none."""
 
     def __init__(self, reactor: PrivateReactor, target: WatchStream) -> None:
+        """Use a client's ``watch`` instead.
+
+        :meta private:
+        """
         super().__init__(reactor, target)
         self._events: deque[Event] = deque()
         self._fetched = target.revision

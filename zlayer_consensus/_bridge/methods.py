@@ -20,6 +20,10 @@ class Proxy(Generic[_Target]):
     """Stands for a Twisted object on the private reactor."""
 
     def __init__(self, reactor: PrivateReactor, target: _Target) -> None:
+        """Only nodes and clients create these objects.
+
+        :meta private:
+        """
         self._reactor = reactor
         self._target = target
 

@@ -24,6 +24,10 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
     """One term of this node as the leader; see :class:`zlayer_consensus.node.Leadership`."""
 
     def __init__(self, reactor: PrivateReactor, target: twisted.Leadership[Request, Response]) -> None:
+        """Only the node creates this object.
+
+        :meta private:
+        """
         super().__init__(reactor, target)
         self.term = target.term
         """The term, which is a fencing token."""

@@ -8,6 +8,6 @@
 - ``_options``, ``_output``, ``_exit``, ``_files``, ``_application``: what the commands share.
 """
 
-from ._program import program
+from ._program import program as program
 
-__all__ = ["program"]
+__all__: list[str] = []

@@ -230,6 +230,10 @@ class NodeService(Service, Generic[Request, Response, State]):
         owned: OwnedProcess | None = None,
         replacements: Replacements = Replacements(),
     ) -> None:
+        """Use :func:`node_service` instead.
+
+        :meta private:
+        """
         config, _, self._ignored = effective_config(config)
         if not any(replacements):
             replacements = Replacements.named_in(config)

@@ -123,7 +123,10 @@ class KeyValue(NamedTuple):
 
     @classmethod
     def of(cls, key: bytes, record: bytes) -> KeyValue:
-        """Decode a record of the store."""
+        """Decode a record of the store.
+
+        :meta private:
+        """
         create, mod, version, lease, _ = RECORD_HEAD.unpack_from(record)
         return cls(key, record[RECORD_HEAD.size :], create, mod, version, lease)
 

@@ -22,7 +22,6 @@ __getattr__, _, _ = lazy_exports(__name__)
 __all__ = [
     "Application",
     "Applied",
-    "BackupReader",
     "Change",
     "CommandApplied",
     "ConsensusNode",

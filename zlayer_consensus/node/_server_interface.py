@@ -71,7 +71,10 @@ class ServerInterface:
     def open_backup(
         self, *, stale: bool = False, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[BackupReader]:
-        """Like :meth:`ConsensusNode.backup`, but the caller reads the backup at its own pace, and must close it."""
+        """Like :meth:`ConsensusNode.backup`, but the caller reads the backup at its own pace, and must close it.
+
+        :meta private:
+        """
 
         async def take(parts: Parts) -> BackupReader:
             if not stale:

@@ -44,6 +44,10 @@ class Wait:
     """
 
     def __init__(self, observers: Observers, clock: Any) -> None:
+        """Use ``node.wait`` instead.
+
+        :meta private:
+        """
         self._observers = observers
         self._clock = clock
 

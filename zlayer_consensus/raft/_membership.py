@@ -215,6 +215,8 @@ class Membership:
         """Check that no member has, or ever had, this id.
 
         :raises MembershipRefused: if one has (``duplicate``) or had it (``tombstoned``).
+
+        :meta private:
         """
         if node_id in self.tombstones:
             free = next(each for each in count(1) if each not in self.tombstones and each not in self.members)
@@ -295,7 +297,10 @@ class Membership:
         )
 
     def left_joint(self) -> Membership:
-        """Return the configuration that ends this joint one."""
+        """Return the configuration that ends this joint one.
+
+        :meta private:
+        """
         gone = self.outgoing - self.voters - self.retain
         return dataclasses.replace(
             self,
@@ -321,7 +326,10 @@ class Membership:
         return cbor.dumps(self.to_plain())
 
     def to_plain(self) -> dict[str, Any]:
-        """Return the configuration as plain values, in one canonical order."""
+        """Return the configuration as plain values, in one canonical order.
+
+        :meta private:
+        """
         return {
             "voters": sorted(self.voters),
             "outgoing": sorted(self.outgoing),
@@ -349,6 +357,8 @@ class Membership:
         """Read the output of :meth:`to_plain`. Unknown keys are rejected.
 
         :raises ValueError: if a key or type is wrong, or an invariant is violated.
+
+        :meta private:
         """
         found = validate(plain, _PlainMembership, "configuration")
         members: dict[int, Member] = {}

@@ -38,6 +38,8 @@ class RunId(NamedTuple):
         """Return whether ``other`` is this run or an earlier one of the same directory, as far as is known.
 
         If not, ``other`` is later, or belongs to a copy of the directory that was started separately.
+
+        :meta private:
         """
         ago = self.count - other.count
         if ago < 0:

@@ -215,6 +215,10 @@ class Rows(Iterator[_Row], Generic[_Row]):
     def __init__(
         self, rows: Iterable[_Row], columns: Callable[[], list[str]], rowcount: int = -1, lastrowid: int | None = None
     ) -> None:
+        """Use :meth:`Database.execute` instead.
+
+        :meta private:
+        """
         self.rowcount = rowcount
         self.lastrowid = lastrowid
         self._rows = iter(rows)

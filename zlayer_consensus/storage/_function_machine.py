@@ -94,13 +94,18 @@ class FunctionStateMachine:
         return FunctionStateMachine(*self._arguments, **self._named)
 
     def encode_initial_state(self) -> bytes:
-        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since."""
+        """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since.
+
+        :meta private:
+        """
         return self._initial
 
     def start_from(self, data: bytes) -> None:
         """Replace the state with an encoded initial state, which an older version of the type may have written.
 
         :raises ConversionError: if ``data`` is not a state of this type. The state is then unchanged.
+
+        :meta private:
         """
         reader = self._codec.reader()
         reader.feed(data)
@@ -114,6 +119,8 @@ class FunctionStateMachine:
         """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
 
         :raises ConversionError: in a step, if the state cannot be saved, or does not fit the cluster's version.
+
+        :meta private:
         """
         return self._codec.chunks(self.state, self.cluster_shape)
 
@@ -121,6 +128,8 @@ class FunctionStateMachine:
         """Hash the state in short steps. The last one yields the digest, all others empty bytes.
 
         :raises ConversionError: in a step, if the state cannot be encoded.
+
+        :meta private:
         """
         return self._codec.digest(self.state)
 

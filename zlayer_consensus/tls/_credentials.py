@@ -116,7 +116,10 @@ class ListenerTls:
 
     @property
     def valid(self) -> bool:
-        """Whether the certificate and its CA are valid now."""
+        """Whether the certificate and its CA are valid now.
+
+        :meta private:
+        """
         return not self._loaded.invalid(self._time())
 
     @property
@@ -135,7 +138,10 @@ class ListenerTls:
         return f"The certificate for {self.callers} in {whose} {problem}. Replace the file; a restart is not necessary"
 
     def names(self, host: str) -> bool:
-        """Return whether the certificate is valid for a server with this host name or IP address."""
+        """Return whether the certificate is valid for a server with this host name or IP address.
+
+        :meta private:
+        """
         return is_valid_for(self._loaded.chain[0], host)
 
     def for_callers(self, authority: str, crl: str = "") -> ClientTls:
@@ -143,6 +149,8 @@ class ListenerTls:
 
         :param authority: path of CA certificates, which are used only if one of them issued the listener's certificate.
         :param crl: path of their revocation lists.
+
+        :meta private:
         """
         if not (authority and is_issued_by(self._loaded.chain, read_certificates("authority", authority))):
             authority = crl = ""
@@ -284,7 +292,10 @@ class PeerTls(ListenerTls):
 
     @property
     def credentials(self) -> tuple[Certificates, Any]:
-        """The current certificate with its intermediate ones, and its private key, for a transport with its own TLS."""
+        """The current certificate with its intermediate ones, and its private key, for a transport with its own TLS.
+
+        :meta private:
+        """
         return self._loaded.chain, self._loaded.key
 
     def verify(self, connection: Connection, chain: Certificates, wanted: str, *, of_server: bool) -> str:
@@ -297,6 +308,8 @@ class PeerTls(ListenerTls):
         :param wanted: the member that must be at the other end; empty for any member.
         :param of_server: whether the other side is the server.
         :raises HandshakeFailed: if a connection over TCP would be refused.
+
+        :meta private:
         """
         path = peer_path(chain, self._loaded.authorities, self._time(), of_server=of_server)
         for depth, certificate in enumerate(path):

@@ -36,6 +36,10 @@ class Lease:
     """
 
     def __init__(self, backend: Backend, ttl: int, is_waiting: Callable[[], bool] = lambda: False) -> None:
+        """Use a client's ``lease`` instead.
+
+        :meta private:
+        """
         if type(ttl) is not int or not MIN_TTL <= ttl <= MAX_TTL:
             raise ValueError(f"ttl must be a whole number of seconds from {MIN_TTL} to {MAX_TTL}, not {ttl!r}")
         self._id = 0

@@ -98,6 +98,10 @@ class Lock:
     """
 
     def __init__(self, backend: Backend, name: bytes, value: bytes, ttl: int, timeout: float | None) -> None:
+        """Use a client's ``lock`` instead.
+
+        :meta private:
+        """
         check_timeout(timeout, is_wait=True)
         self.name = name
         """The name of the lock."""
@@ -315,6 +319,10 @@ class Election:
     """
 
     def __init__(self, backend: Backend, name: bytes, ttl: int) -> None:
+        """Use a client's ``election`` instead.
+
+        :meta private:
+        """
         self.name = name
         """The name of the election."""
         self._backend = backend

@@ -33,6 +33,10 @@ class WatchStream:
     """
 
     def __init__(self, backend: Backend, request: Watch, *, for_lock: bool = False) -> None:
+        """Use a client's ``watch`` instead.
+
+        :meta private:
+        """
         self._backend = backend
         self._started = backend.lock_streams if for_lock else backend.streams
         self._limit = backend.max_lock_watches if for_lock else backend.max_watches

@@ -33,13 +33,15 @@ _T = TypeVar("_T")
 class Leadership(Generic[Request, Response]):
     """One term of this node as the leader. :meth:`ConsensusNode.while_leader` passes it to the work.
 
-    Only the node creates instances.
-
     :ivar term: the term. No other node leads in it, and every later leader has a higher one, so it is a fencing token.
         This holds only within one cluster id: a cluster that was restored may use a term again.
     """
 
     def __init__(self, term: int, node: NodeContext, propose: Callable[..., Deferred[Response]]) -> None:
+        """Only the node creates this object.
+
+        :meta private:
+        """
         self.term = term
         self._node = node
         self._propose = propose

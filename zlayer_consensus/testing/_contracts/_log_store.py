@@ -125,14 +125,20 @@ class LogStoreContract(Base):
     # Helpers
 
     async def opened(self) -> ILogStore:
-        """Return a new, open store, which is closed at the end of the test."""
+        """Return a new, open store, which is closed at the end of the test.
+
+        :meta private:
+        """
         store = self.make_store()
         await store.open()
         self.addCleanup(store.close)
         return store
 
     async def store_with(self, *batches: Iterable[Entry], hard_state: HardState | None = None) -> ILogStore:
-        """Return an open store with these entries, one write for each batch."""
+        """Return an open store with these entries, one write for each batch.
+
+        :meta private:
+        """
         store = await self.opened()
         for batch in batches:
             await store.write(LogWrite(entries=tuple(batch)))
@@ -141,7 +147,10 @@ class LogStoreContract(Base):
         return store
 
     async def reopened(self, store: ILogStore) -> tuple[ILogStore, RecoveredState]:
-        """Close a store and open it again; return it with its recovered state. Skips if the backend is not durable."""
+        """Close a store and open it again; return it with its recovered state. Skips if the backend is not durable.
+
+        :meta private:
+        """
         self._require_durable()
         await store.close()
         again = self.reopen(store)
@@ -154,7 +163,10 @@ class LogStoreContract(Base):
             raise SkipTest("this backend does not outlive its process")
 
     async def assert_log(self, store: ILogStore, expected: Iterable[Entry]) -> None:
-        """Check that these entries, and no others, can be read, at once and one by one."""
+        """Check that these entries, and no others, can be read, at once and one by one.
+
+        :meta private:
+        """
         wanted = list(expected)
         first, last = wanted[0].index, wanted[-1].index
         self.assertEqual(await store.read(first, last, ROOMY), wanted)

@@ -258,20 +258,29 @@ class NetworkContract(Base):
     # Helpers
 
     def network(self) -> INetwork:
-        """Return a new network that is stopped at the end of the test."""
+        """Return a new network that is stopped at the end of the test.
+
+        :meta private:
+        """
         network = self.make_network()
         self.addCleanup(network.stop)
         return network
 
     async def peer(self, address: str = "") -> tuple[str, RecordingService]:
-        """Serve a new peer until the end of the test; return its address and its service."""
+        """Serve a new peer until the end of the test; return its address and its service.
+
+        :meta private:
+        """
         service = RecordingService()
         service.address = await self.serve(service, address)
         self.addCleanup(self.kill, service)
         return service.address, service
 
     async def kill(self, service: RecordingService) -> None:
-        """Stop a peer, unless it is stopped already."""
+        """Stop a peer, unless it is stopped already.
+
+        :meta private:
+        """
         address, service.address = service.address, ""
         if address:
             await self.stop_serving(address)
@@ -279,11 +288,17 @@ class NetworkContract(Base):
     def call(
         self, network: INetwork, address: str, request: RpcRequest, timeout: float = _LONG_TIMEOUT
     ) -> Deferred[Any]:
-        """Send a request with the suite's envelope."""
+        """Send a request with the suite's envelope.
+
+        :meta private:
+        """
         return network.call(address, ENVELOPE, request, timeout)
 
     async def unreachable(self, waiting: Deferred[Any], *, sent: bool) -> None:
-        """Wait for a call that has to fail without a reply."""
+        """Wait for a call that has to fail without a reply.
+
+        :meta private:
+        """
         error = await refused(self, PeerUnreachable, waiting)
         self.assertIs(error.sent, sent, error)
 

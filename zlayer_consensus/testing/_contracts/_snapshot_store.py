@@ -88,7 +88,10 @@ class StateMachineStoreContract(Base):
     # Helpers
 
     async def opened(self) -> IStateMachineStore:
-        """Return a new, open store, which is closed at the end of the test."""
+        """Return a new, open store, which is closed at the end of the test.
+
+        :meta private:
+        """
         store = self.make_store()
         await store.open()
         self.addCleanup(store.close)
@@ -97,14 +100,20 @@ class StateMachineStoreContract(Base):
     async def saved(
         self, at: SnapshotPoint, chunks: Iterable[bytes] = _CHUNKS
     ) -> tuple[IStateMachineStore, Manifest, bytes]:
-        """Return a new store with a snapshot, the manifest, and the snapshot's only part."""
+        """Return a new store with a snapshot, the manifest, and the snapshot's only part.
+
+        :meta private:
+        """
         store = await self.opened()
         manifest = await save(store, at, chunks)
         [data] = await raw_parts(store)
         return store, manifest, data
 
     async def reopened(self, store: IStateMachineStore) -> IStateMachineStore:
-        """Close a store and open it again. Skips if the backend is not durable."""
+        """Close a store and open it again. Skips if the backend is not durable.
+
+        :meta private:
+        """
         if not self.durable:
             raise SkipTest("this backend does not outlive its process")
         await store.close()
@@ -114,7 +123,10 @@ class StateMachineStoreContract(Base):
         return again
 
     async def assert_newest(self, store: IStateMachineStore, at: SnapshotPoint, chunks: Iterable[bytes]) -> None:
-        """Check the position and the content of the newest snapshot."""
+        """Check the position and the content of the newest snapshot.
+
+        :meta private:
+        """
         newest = store.newest()
         assert newest is not None
         self.assertEqual(newest.point, at)
@@ -262,7 +274,10 @@ class StateMachineStoreContract(Base):
     # Receiving
 
     async def transfer(self, source: IStateMachineStore, target: IStateMachineStore, step: int = 700_001) -> Manifest:
-        """Send the newest snapshot of one store to another."""
+        """Send the newest snapshot of one store to another.
+
+        :meta private:
+        """
         parts = await raw_parts(source)
         newest = source.newest()
         assert newest is not None

@@ -6,15 +6,13 @@
 """
 
 from ._contracts import LogStoreCrashContract, NodeCrashContract, StateMachineStoreCrashContract
-from ._explore import CrashSubject, CrashViolation, explore_crashes
-from ._survivors import Depth
+from ._explore import CrashSubject as CrashSubject
+from ._explore import CrashViolation as CrashViolation
+from ._explore import explore_crashes as explore_crashes
+from ._survivors import Depth as Depth
 
 __all__ = [
-    "CrashSubject",
-    "CrashViolation",
-    "Depth",
     "LogStoreCrashContract",
     "NodeCrashContract",
     "StateMachineStoreCrashContract",
-    "explore_crashes",
 ]

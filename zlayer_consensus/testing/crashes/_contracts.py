@@ -24,7 +24,10 @@ class _Crashes(Base):
     def crash(
         self, subject: CrashSubject, workload: Workload, files: SimulatedFileSystem, seed: object
     ) -> CrashStatistics:
-        """Simulate a power failure at every operation of a workload; check that some files were torn."""
+        """Simulate a power failure at every operation of a workload; check that some files were torn.
+
+        :meta private:
+        """
         seen = explore_crashes(subject, workload, depth=self.depth, files=files, seed=seed)
         self.assertGreater(seen.torn, 0, f"{seed}: nothing was torn: does it write through the file system given?")
         return seen
@@ -32,7 +35,10 @@ class _Crashes(Base):
     def fail_each(
         self, subject: CrashSubject, workload: Workload, files: SimulatedFileSystem, seed: object
     ) -> CrashStatistics:
-        """Let every operation of a workload fail."""
+        """Let every operation of a workload fail.
+
+        :meta private:
+        """
         return explore_failures(subject, workload, files=lambda: files.crash("all"), seed=seed)
 
 
@@ -56,11 +62,17 @@ class LogStoreCrashContract(_Crashes):
         raise NotImplementedError
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens the store and checks its content."""
+        """Return the subject that opens the store and checks its content.
+
+        :meta private:
+        """
         return LogSubject(self.make_log)
 
     def initialized_disk(self) -> SimulatedFileSystem:
-        """Return a disk on which a store was opened and closed."""
+        """Return a disk on which a store was opened and closed.
+
+        :meta private:
+        """
         files = SimulatedFileSystem()
         log = self.make_log(files, GatedExecutor())
         outcome(log.open())
@@ -68,7 +80,10 @@ class LogStoreCrashContract(_Crashes):
         return files.crash("all")
 
     def crash_script(self, name: str) -> None:
-        """Let the power fail at every operation of a script."""
+        """Let the power fail at every operation of a script.
+
+        :meta private:
+        """
         workload = log_workload(self.make_log, SCRIPTS[name]().steps)
         self.crash(self.subject(), workload, self.initialized_disk(), name)
 
@@ -159,11 +174,17 @@ class StateMachineStoreCrashContract(_Crashes):
         raise NotImplementedError
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens the store and checks its content."""
+        """Return the subject that opens the store and checks its content.
+
+        :meta private:
+        """
         return SnapshotSubject(self.make_machine_store)
 
     def crash_steps(self, name: str) -> None:
-        """Let the power fail at every operation of a script."""
+        """Let the power fail at every operation of a script.
+
+        :meta private:
+        """
         workload = snapshot_workload(self.make_machine_store, SNAPSHOT_STEPS[name])
         self.crash(self.subject(), workload, SimulatedFileSystem(), name)
 
@@ -213,7 +234,10 @@ class NodeCrashContract(_Crashes):
         raise NotImplementedError
 
     def initialized_disk(self) -> SimulatedFileSystem:
-        """Return a disk on which both stores were opened and closed."""
+        """Return a disk on which both stores were opened and closed.
+
+        :meta private:
+        """
         files = SimulatedFileSystem()
         log, store = self.make_log(files, GatedExecutor()), self.make_machine_store(files, GatedExecutor())
         outcome(log.open())
@@ -223,11 +247,17 @@ class NodeCrashContract(_Crashes):
         return files.crash("all")
 
     def subject(self) -> CrashSubject:
-        """Return the subject that opens both stores and checks their content."""
+        """Return the subject that opens both stores and checks their content.
+
+        :meta private:
+        """
         return NodeSubject(self.make_log, self.make_machine_store)
 
     def node_script(self, name: str) -> tuple[CrashSubject, Workload]:
-        """Return the subject and the workload of a script."""
+        """Return the subject and the workload of a script.
+
+        :meta private:
+        """
         return self.subject(), node_workload(self.make_log, self.make_machine_store, NODE_SCRIPTS[name]())
 
     def test_recovers_from_crash_during_snapshot_and_purge(self) -> None:

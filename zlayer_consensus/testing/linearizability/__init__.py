@@ -10,8 +10,6 @@ Record operations with :class:`History`, and pass them to :func:`check` with a :
     if not verdict.linearizable:
         raise AssertionError(verdict.text())
 
-:func:`timeline` draws counterexamples as a web page.
-
 - ``_history``, ``_model``, ``_registers``, ``_versioned``: operations, and the models of what they do.
 - ``_check``, ``_search``: the search for an order.
 - ``_minimize``, ``_closure``, ``_counterexample``, ``_timeline``: reducing and explaining a violation.
@@ -20,22 +18,20 @@ Record operations with :class:`History`, and pass them to :func:`check` with a :
 from __future__ import annotations
 
 from ._check import Outcome, Verdict, check
-from ._counterexample import Counterexample
-from ._history import History, HistoryError
-from ._model import Conflict, Model, Operation
+from ._counterexample import Counterexample as Counterexample
+from ._history import History
+from ._history import HistoryError as HistoryError
+from ._model import Conflict as Conflict
+from ._model import Model, Operation
 from ._registers import CasRegister
-from ._timeline import timeline
+from ._timeline import timeline as timeline
 
 __all__ = [
     "CasRegister",
-    "Conflict",
-    "Counterexample",
     "History",
-    "HistoryError",
     "Model",
     "Operation",
     "Outcome",
     "Verdict",
     "check",
-    "timeline",
 ]

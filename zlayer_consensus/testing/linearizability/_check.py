@@ -88,8 +88,7 @@ def check(
     :param budget: the maximum number of search steps for each key. A million steps take about a second.
     :param max_states: intermediate results to keep for each key. A million need about 150 MB of memory.
     :param minimize: whether to make the counterexample small, which takes up to 2 million further steps.
-    :raises HistoryError: if an operation returned before it was called.
-    :raises ValueError: if the model does not know a function.
+    :raises ValueError: if an operation returned before it was called, or the model does not know a function.
     """
     operations = history.operations() if isinstance(history, History) else list(history)
     keys: dict[Hashable, list[Operation]] = {}

@@ -44,7 +44,7 @@ class History:
     def invoke(self, process: Hashable, function: str, key: Hashable, argument: Any, time: float) -> int:
         """Start an operation, and return the handle with which to end it.
 
-        :raises HistoryError: if the process has another operation in progress, or had one of unknown outcome, which may
+        :raises ValueError: if the process has another operation in progress, or had one of unknown outcome, which may
             still take effect. The client has to continue as another process then.
         """
         if process in self._retired:
@@ -63,7 +63,7 @@ class History:
         """End an operation with its result.
 
         :param index: see :class:`Operation`.
-        :raises HistoryError: if the operation has ended before, or the time goes back.
+        :raises ValueError: if the operation has ended before, or the time goes back.
         """
         operation = self._pending(handle)
         operation.return_time = self._tick(time)
@@ -74,7 +74,7 @@ class History:
     def fail(self, handle: int) -> None:
         """End an operation that had no effect and never will have one. It is removed from the history.
 
-        :raises HistoryError: if the operation has ended before.
+        :raises ValueError: if the operation has ended before.
         """
         operation = self._pending(handle)
         del self._open[operation.process]
@@ -84,7 +84,7 @@ class History:
         """End an operation that may or may not take effect. Its process must not be used again.
 
         :param index: the index of its log entry, if it is known from another source. It speeds up the check.
-        :raises HistoryError: if the operation has ended before.
+        :raises ValueError: if the operation has ended before.
         """
         operation = self._pending(handle)
         operation.index = index

@@ -106,7 +106,10 @@ class Model:
         return None
 
     def conflict(self, operations: Sequence[Operation]) -> Conflict | None:
-        """Check rules that hold across keys, and return the first contradiction, or None."""
+        """Check rules that hold across keys, and return the first contradiction, or None.
+
+        :meta private:
+        """
         return None
 
     def describe(self, operation: Operation) -> str:
