@@ -40,6 +40,8 @@ class Calls(Generic[Request, Response]):
 
         The command is repeated through an election, until the timeout. Calls that overlap in time have no order.
 
+        :param command: a call such as ``Seats.hold("A1", "anna")``, or a request of a state machine.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
         :raises DomainError: if the command raised it, as its result.
         :raises CallFailed: if it raised another exception. It has changed nothing, and is not retried.
         :raises ResultUnavailable: the command was applied, but its result was lost, or does not fit the types.
@@ -53,7 +55,9 @@ class Calls(Generic[Request, Response]):
     def query(self, query: Query[_T, Request], /, *, stale: bool = False, timeout: float | None = None) -> Deferred[_T]:
         """Execute a query; fires with its result, which reflects every command that was acknowledged before this call.
 
+        :param query: a call such as ``Seats.is_free("A1")``, or a ``Query`` of a state machine.
         :param stale: whether a member uses its own state instead, which needs no leader, and may be arbitrarily old.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
         :raises DomainError: if the query raised it.
         :raises CallFailed: if it raised another exception.
         :raises ConversionError: if the query or its result does not fit the types.
@@ -91,7 +95,10 @@ class Calls(Generic[Request, Response]):
         return self._call("_next_result", query, known, timeout=timeout)
 
     def status(self, *, timeout: float | None = None) -> Deferred[Status]:
-        """Fires with the status of one member, which needs no leader. A node gives its own."""
+        """Fires with the status of one member, which needs no leader. A node gives its own.
+
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        """
         return self._call("status", timeout=timeout)
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:

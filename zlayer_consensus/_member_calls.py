@@ -30,7 +30,10 @@ class MemberCalls:
     """
 
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
-        """Return the members as one of them knows them. That needs no leader, and may include an uncommitted change."""
+        """Return the members as one of them knows them. That needs no leader, and may include an uncommitted change.
+
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        """
         return self._administer("members", timeout=timeout)
 
     def add_member(
@@ -45,19 +48,29 @@ class MemberCalls:
     ) -> Deferred[MembershipStatus]:
         """Add a node. It must be running, because the leader asks it for its identity.
 
+        :param member: its id or its name.
         :param peer_address: where the other members reach it.
         :param client_address: where clients reach it; by default the address that the node advertises.
         :param role: a ``learner`` only keeps a copy. A ``voter`` is a learner until it has caught up, and then gets its
             vote from whichever node leads by then.
         :param wait: whether to wait until it has caught up, and a voter has its vote.
+        :param timeout: seconds, including the time that it takes to catch up.
+        :return: the members, once the change is committed.
         :raises OutcomeUnknown: also if a voter has not caught up in time. It still gets its vote.
+        :raises MembershipRefused: if the change is not possible.
         """
         return self._administer(
             "add_member", member, peer_address, client_address, role=role, wait=wait, timeout=timeout
         )
 
     def promote_member(self, member: int | str, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
-        """Give a learner a vote, once it has caught up. Nothing changes for a voter."""
+        """Give a learner a vote, once it has caught up. Nothing changes for a voter.
+
+        :param member: its id or its name.
+        :param timeout: seconds, including the time that it takes to catch up.
+        :return: the members, once the change is committed.
+        :raises MembershipRefused: if the change is not possible.
+        """
         return self._administer("promote_member", member, timeout=timeout)
 
     def move_member(
@@ -71,9 +84,14 @@ class MemberCalls:
     ) -> Deferred[MembershipStatus]:
         """Change the addresses of a member. The leader checks that it responds at the new peer address.
 
+        :param member: its id or its name.
+        :param peer_address: where the other members reach it from now on.
         :param client_address: by default the address that the member advertises.
         :param force: skip that check, for a member that will move later. The others call it at its old address until it
             responds at the new one.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :return: the members, once the change is committed.
+        :raises MembershipRefused: if the change is not possible.
         """
         return self._administer("move_member", member, peer_address, client_address, force=force, timeout=timeout)
 
@@ -86,7 +104,11 @@ class MemberCalls:
         its vote. To wait for the vote, call :meth:`promote_member`. Nothing changes if the member has its data, does
         not respond, or if the other voters do not form a majority without it.
 
+        :param member: its id or its name.
         :param peer_address: where it runs now, if that is not its address in the cluster.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :return: the members, once the change is committed.
+        :raises MembershipRefused: if the change is not possible.
         """
         return self._administer("replace_member", member, peer_address, timeout=timeout)
 
@@ -95,8 +117,12 @@ class MemberCalls:
     ) -> Deferred[MembershipStatus]:
         """Remove a voter or a learner, which may be the leader. Its node stops, and its id can never be used again.
 
+        :param member: its id or its name.
         :param retain: only take the vote from a voter, which stays as a learner.
         :param force: remove a voter even if no majority of the remaining ones can be reached.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :return: the members, once the change is committed.
+        :raises MembershipRefused: if the change is not possible.
         """
         return self._administer("remove_member", member, retain=retain, force=force, timeout=timeout)
 
@@ -105,6 +131,8 @@ class MemberCalls:
 
         Commands wait meanwhile.
 
+        :param member: the voter's id or name.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
         :raises TransferFailed: if the voter did not take over. The old leader continues.
         """
         return self._administer("transfer_leadership", member, timeout=timeout)

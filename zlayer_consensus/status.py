@@ -49,7 +49,7 @@ class Problem(Struct, frozen=True):
 
 
 class LogPosition(Struct, frozen=True, order=True):
-    """The term and the index of an entry in the log."""
+    """The ``term`` and the ``index`` of an entry in the log."""
 
     term: int
     index: int
@@ -64,6 +64,8 @@ class MemberStatus(Struct, frozen=True, rename={"node_id": "id"}):
     :param former_address: its previous peer address, or empty.
     :param planned: whether its peer address was set ahead of a move, and it has not replied there yet.
     :param incarnation: the id of its data directory, in hexadecimal.
+    :param name: its unique name.
+    :param peer_address, client_address: where the other members, and clients, reach it.
     """
 
     node_id: int
@@ -78,13 +80,13 @@ class MemberStatus(Struct, frozen=True, rename={"node_id": "id"}):
 
 
 class MembershipStatus(Struct, frozen=True):
-    """The members of the cluster; ``joint`` while the voters change."""
+    """The ``members`` of the cluster; ``joint`` while the voters change."""
 
     members: tuple[MemberStatus, ...]
     joint: bool
 
     def member(self, member: int | str) -> MemberStatus | None:
-        """Return the member with this id or name, or None."""
+        """Return the member whose id or name is ``member``, or None."""
         return next((each for each in self.members if member in (each.node_id, each.name)), None)
 
     @property
@@ -433,6 +435,8 @@ class Status(Struct, frozen=True, kw_only=True):
     :param rights: the rights of each configured client, by name; None unless the caller may administer.
     :param certificates: for each listener with TLS, ``peer`` and ``client``.
     :param backup: the newest scheduled backup; None without a schedule.
+    :param name: the node's name in its cluster.
+    :param last_applied: the index of the last entry that this node has applied.
     """
 
     node_id: int = field(name="id")
@@ -508,7 +512,7 @@ class Status(Struct, frozen=True, kw_only=True):
     backup: BackupStatus | None = None
 
     def member(self, member: int | str) -> MemberStatus | None:
-        """Return the member with this id or name, or None."""
+        """Return the member whose id or name is ``member``, or None."""
         return MembershipStatus(self.members, self.joint).member(member)
 
     @property
@@ -546,6 +550,8 @@ class ClusterStatus(Struct, frozen=True, kw_only=True):
     :param seconds: that member's monotonic clock.
     :param quorums: the ids of the voters. While the voters change, there are two lists, and each needs a majority.
     :param application_status: as in that member's status, for a client without rights.
+    :param cluster_id: its id, in hexadecimal.
+    :param members: what each member has reported.
     """
 
     cluster: str

@@ -45,7 +45,7 @@ class PerProcess(Generic[_Calls]):
         return self._known.id
 
     def at(self, address: str) -> Self:
-        """Return a client that only asks the member at this address, except for watches, leases and locks.
+        """Return a client that only asks the member at ``address``, except for watches, leases and locks.
 
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
@@ -94,6 +94,17 @@ class BaseApplicationClient(PerProcess[ApplicationCalls], Generic[Request, Respo
         token: str | Callable[[], str] = "",
         timeout: float = 10.0,
     ) -> None:
+        """Create a client, which connects at its first call.
+
+        :param application: a subclass of ``Replicated``, or an ``Application``.
+        :param addresses: ``host:port`` or the URL of one or more members; by default from the environment.
+        :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy.
+        :param cluster_id: the cluster's id; by default that of the first member that responds.
+        :param tls: the certificates for ``https``.
+        :param token: the client's token, or a function that returns it.
+        :param timeout: the default timeout of each call, in seconds.
+        :raises ValueError: if an address, the cluster's id or the token is invalid.
+        """
         whole = described(application)
         description: Any = SimpleNamespace(name=whole.name, types=whole.types)  # its functions may not be picklable
         settings = complete_settings(addresses, discover, cluster_id, tls, token)

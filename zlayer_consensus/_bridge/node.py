@@ -15,6 +15,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList, Defer
 
 from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
+from .._util.functions import with_fields_of
 from ..client import EndSignal
 from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
@@ -45,6 +46,7 @@ class BaseNode(Generic[Request, Response, State]):
     leader_id = Attribute[int | None]()
     """The id of the leader that this node knows, or None."""
 
+    @with_fields_of(node_service, errors=False)
     def __init__(
         self,
         node_id: int,
@@ -65,6 +67,14 @@ class BaseNode(Generic[Request, Response, State]):
         exit_on_failure: bool = False,
         wait: bool = True,
     ) -> None:
+        """Create node ``node_id`` of ``members``, which replicates ``application``, and has its data in ``directory``.
+
+        The parameters are those of ``node_service``, and are checked at the start.
+
+        :param transport: ``stream``, ``http`` or ``quic``, or a function that returns a transport of your own, which
+            listens itself (:doc:`/howto/transports`).
+        :param wait: whether the start waits until the node is ready.
+        """
         tables: dict[str, Any] = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
         make_service = partial(
             node_service,
@@ -91,7 +101,12 @@ class BaseNode(Generic[Request, Response, State]):
         exit_on_failure: bool = False,
         wait: bool = True,
     ) -> Self:
-        """Return a node that reads the daemon's configuration when it starts (:ref:`from-environment`)."""
+        """Return a node that reads the daemon's configuration when it starts (:ref:`from-environment`).
+
+        :param application: what the cluster replicates.
+        :param exit_on_failure: whether the process ends if a setting is wrong, or the node stops by itself.
+        :param wait: whether the start waits until the node is ready.
+        """
         node = cls.__new__(cls)
         node._set_up(partial(NodeService.from_environment, application, exit_on_failure=exit_on_failure), wait)
         return node

@@ -60,6 +60,17 @@ class BaseClient(PerProcess[RemoteKeys]):
         timeout: float = 10.0,
         max_watches: int = 256,
     ) -> None:
+        """Create a client, which connects at its first call.
+
+        :param addresses: ``host:port`` or the URL of one or more members; by default from the environment.
+        :param discover: whether to use the addresses that the members advertise, too. Turn it off behind a proxy.
+        :param cluster_id: the cluster's id; by default that of the first member that responds.
+        :param tls: the certificates for ``https``.
+        :param token: the client's token, or a function that returns it.
+        :param timeout: the default timeout of each call, in seconds.
+        :param max_watches: how many watches the program may have at a time.
+        :raises ValueError: if an address, the cluster's id or the token is invalid.
+        """
         super().__init__(RemoteKeys, complete_settings(addresses, discover, cluster_id, tls, token), timeout)
         self._max_watches = max_watches
         self._in_background: ByProcess[tuple[PrivateReactor, KeyValueClient]] = ByProcess()

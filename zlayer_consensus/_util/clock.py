@@ -20,6 +20,8 @@ def install_monotonic_clock(reactor: Any) -> None:
 
     ``reactor.seconds()`` continues from its present value, so calls that are scheduled already keep their delays. It no
     longer follows when the clock is set: use :func:`time.time` for the time of day.
+
+    :param reactor: the reactor on which your nodes and clients run.
     """
     source = monotonic_source()
     offset = reactor.seconds() - source()

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 _NOT_STARTED: Final = {CoroutineType: "a coroutine", GeneratorType: "a generator", AsyncGeneratorType: "a generator"}
+_Documented = TypeVar("_Documented", bound=Callable[..., Any])
+_KINDS = ("param", "return", "raises")
+_FIELD = re.compile(rf"^:({'|'.join(_KINDS)}) ?([^:]*):.*(?:\n .*)*", re.MULTILINE)
 
 
 def signature_of(function: Callable[..., object]) -> inspect.Signature:
@@ -66,3 +70,34 @@ def named_like(original: Callable[..., object], method: Any, returns: str = "") 
     method.__name__, method.__doc__ = original.__name__, original.__doc__
     method.__signature__ = signature.replace(return_annotation=annotation)
     return method  # type: ignore[no-any-return]
+
+
+def with_fields_of(source: object, *, errors: bool = True) -> Callable[[_Documented], _Documented]:
+    """Add the ``:param`` and ``:raises`` fields that a docstring lacks, from the callable to which it passes its calls.
+
+    That serves ``help`` and the manual. Editors read the source, so the docstring itself has to say the main things.
+
+    :param errors: whether the errors are the same, too.
+    """
+
+    def decorate(target: _Documented) -> _Documented:
+        text = inspect.cleandoc(target.__doc__ or "")
+        parameters = inspect.signature(target).parameters
+        takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
+        inherited = {
+            (kind, name): field
+            for (kind, name), field in _fields(inspect.cleandoc(source.__doc__ or "")).items()
+            if (kind == "raises" and errors) or (kind == "param" and (takes_any or name in parameters))
+        }
+        fields = inherited | _fields(text)
+        places = {name: place for place, name in enumerate(parameters)}
+        order = sorted(fields, key=lambda key: (_KINDS.index(key[0]), places.get(key[1], len(places))))
+        target.__doc__ = "\n".join([_FIELD.sub("", text).rstrip(), "", *(fields[key] for key in order)])
+        return target
+
+    return decorate
+
+
+def _fields(docstring: str) -> dict[tuple[str, str], str]:
+    """Return the text of each field, by its kind and its first name."""
+    return {(each[1], each[2].partition(",")[0]): each[0] for each in _FIELD.finditer(docstring)}

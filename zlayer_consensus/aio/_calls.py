@@ -19,7 +19,7 @@ class Calls(Generic[Request, Response]):
     """The base of :class:`Node` and :class:`ApplicationClient`.
 
     A function with a parameter of the type ``Calls[Seats]`` takes either. :class:`zlayer_consensus.Calls`
-    describes the parameters and the errors.
+    describes the calls in full.
     """
 
     @overload
@@ -28,11 +28,25 @@ class Calls(Generic[Request, Response]):
     async def propose(self, command: Request, /, *, timeout: float | None = None) -> Response: ...
 
     async def propose(self, command: Any, /, *, timeout: float | None = None) -> Any:
-        """Have a command applied, at most once, and return its result."""
+        """Have a command applied, at most once, and return its result.
+
+        :param command: a call such as ``Seats.hold("A1", "anna")``, or a request of a state machine.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :raises DomainError: if the command raised it, as its result.
+        :raises OutcomeUnknown: the command may have been applied, or may still be.
+        :raises ConsensusError: any other; its family says what to do (:doc:`/reference/errors`).
+        """
         return await self._call("propose", command, timeout=timeout)
 
     async def query(self, query: Query[_T, Request], /, *, stale: bool = False, timeout: float | None = None) -> _T:
-        """Return the result of a query."""
+        """Return the result of a query, which reflects every command that was acknowledged before this call.
+
+        :param query: a call such as ``Seats.is_free("A1")``, or a ``Query`` of a state machine.
+        :param stale: whether a member uses its own state, which needs no leader, and may be arbitrarily old.
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :raises DomainError: if the query raised it. Any other exception in it is a ``CallFailed``.
+        :raises NotLeader: if there was no leader in time.
+        """
         return cast("_T", await self._call("query", query, stale=stale, timeout=timeout))
 
     async def wait_until(self, query: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T:
@@ -44,7 +58,10 @@ class Calls(Generic[Request, Response]):
         return AsyncResults(query, partial(self._call, "_next_result", timeout=timeout))
 
     async def status(self, *, timeout: float | None = None) -> Status:
-        """Return the status of one member. A node returns its own."""
+        """Return the status of one member. A node returns its own.
+
+        :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        """
         return cast("Status", await self._call("status", timeout=timeout))
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:

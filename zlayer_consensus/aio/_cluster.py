@@ -51,7 +51,10 @@ class ClusterMethods(PerProcess[Any], MemberCalls):
         return await getattr(self._cluster, name)(*args, **kwargs)
 
     async def close(self) -> None:
-        """End all calls, and close all connections; see :meth:`zlayer_consensus.client.ClusterClient.close`."""
+        """End all calls, and close all connections.
+
+        Calls then fail with ``ClientClosed``, or with ``OutcomeUnknown`` if a command was sent already.
+        """
         await self._cluster.close()
 
     async def __aenter__(self) -> Self:

@@ -13,6 +13,7 @@ from twisted.internet.task import LoopingCall
 from .. import kv
 from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
 from .._bridge.methods import Proxy, async_iterator, async_method, bind
+from .._util.functions import with_fields_of
 from ..errors import ConsensusError, LockLost
 
 _T = TypeVar("_T")
@@ -62,13 +63,15 @@ class WatchStream(BaseWatchStream):
     A read that is cancelled loses no event. A watch that nothing refers to any more is closed.
     """
 
+    @with_fields_of(kv.WatchStream.start)
     async def start(self) -> Self:
-        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
+        """Start the watch, and return it. The first read starts it, too."""
         await self._reactor.acall(self._start)
         return self
 
+    @with_fields_of(kv.WatchStream.read)
     async def read(self, *, timeout: float | None = None) -> tuple[kv.Event, ...]:
-        """Wait for the next events; see :meth:`zlayer_consensus.kv.WatchStream.read`."""
+        """Wait for the next events, for ``timeout`` seconds or without a limit; return those of whole revisions."""
         if self._must_fetch():
             await self._reactor.acall(lambda: self._fetch(timeout))
         return self._take()
@@ -100,13 +103,17 @@ class Lease(BaseLease, _Block):
 
     revoke = async_method(kv.Lease.revoke)
 
+    @with_fields_of(kv.Lease.grant)
     async def grant(self, *, timeout: float | None = None) -> Self:
-        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
+        """Create the lease within ``timeout`` seconds, start to renew it, and return it."""
         await self._reactor.acall(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
         return self
 
     async def abandon(self, reason: str = "it was abandoned") -> None:
-        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live.
+
+        :param reason: the text of its ``LeaseLost``.
+        """
         await self._reactor.acall(lambda: self._target.abandon(reason))
 
     async def when_ended(self) -> ConsensusError | None:
@@ -131,8 +138,9 @@ class Lock(BaseLock, _Block):
         """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
         return Lease(self._reactor, self._target.lease)
 
+    @with_fields_of(kv.Lock.acquire)
     async def acquire(self) -> Self:
-        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
+        """Wait for the lock, and return it. If this fails, the contender leaves the queue."""
         await self._reactor.acall(self._target.acquire, undo=kv.Lock.release)
         return self
 
@@ -184,7 +192,8 @@ class Election(BaseElection):
     leader = async_method(kv.Election.leader)
     observe = async_iterator(kv.Election.observe)
 
+    @with_fields_of(kv.Election.campaign)
     async def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
-        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
+        """Wait until this candidate leads with ``value``, for ``timeout`` seconds at most; return its lock."""
         campaign = bind(self._target.campaign, value, timeout=timeout)
         return Lock(self._reactor, await self._reactor.acall(campaign, undo=kv.Lock.release))

@@ -10,7 +10,7 @@ from .. import node as twisted
 from .._bridge.methods import Attribute, Proxy, async_method, bind
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from .._util.functions import checked_consumer
+from .._util.functions import checked_consumer, with_fields_of
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
@@ -33,8 +33,9 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
         self, command: Request, /, *, timeout: float | None = None, frees_space: bool = False
     ) -> Response: ...
 
+    @with_fields_of(twisted.Leadership.propose)
     async def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Any:
-        """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
+        """Replicate a ``command`` only in this term, within ``timeout`` seconds, and return its result."""
         return await self._reactor.acall(bind(self._target.propose, command, timeout=timeout, frees_space=frees_space))
 
 
@@ -60,13 +61,20 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     change_membership = async_method(ConsensusNode.change_membership)
 
     async def start(self) -> Self:
-        """Start the node; see :meth:`zlayer_consensus.blocking.Node.start`."""
+        """Start the node, and wait as ``wait`` says, without a time limit. If that is cancelled, the node stops.
+
+        :raises ConsensusError: if the node cannot start, such as ``ConfigError``, ``AddressInUse`` or ``StorageError``.
+        :raises RuntimeError: if it was started before.
+        """
         self._choose_reactor()
         await self._reactor.acall(self._start, undo=self._undo_start)
         return self
 
     async def shutdown(self) -> None:
-        """Stop the node; see :meth:`zlayer_consensus.blocking.Node.shutdown`."""
+        """Hand over leadership, stop the node, and give the leader's work five seconds to end.
+
+        :raises ConsensusError: the cause, if the node has stopped by itself.
+        """
         await self._reactor.acall(self._shutdown)
 
     async def when_stopped(self) -> BaseException | None:
@@ -78,10 +86,16 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     @overload
     async def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
+    @with_fields_of(ConsensusNode.propose)
     async def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        """Replicate a ``command``, have it applied at most once, and return its result.
+
+        The ``options`` are those of ``ConsensusNode.propose``, such as ``timeout`` in seconds. After
+        ``OutcomeUnknown``, the command may have been applied, or may still be.
+        """
         return await self._call("propose", command, **options)
 
+    @with_fields_of(ConsensusNode.query)
     async def query(
         self,
         query: Query[_T, Request],
@@ -91,9 +105,10 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
-        """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
+        """Return the result of a ``query``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set."""
         return cast("_T", await self._call("query", query, stale=stale, timeout=timeout, forward=forward))
 
+    @with_fields_of(ConsensusNode.read_state)
     async def read_state(
         self,
         read: Callable[[State], _T],
@@ -103,7 +118,10 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
-        """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
+        """Return a copy of ``read(state)``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set.
+
+        ``read`` runs in the library's thread, and must not change the state.
+        """
         return await self._reactor.acall(lambda: self._read_state(read, stale=stale, timeout=timeout, forward=forward))
 
     @overload
@@ -115,6 +133,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return await self._reactor.acall(self._wait_until(condition, timeout))
 
+    @with_fields_of(ConsensusNode.backup)
     async def backup(
         self,
         on_chunk: Callable[[bytes], object],
@@ -123,9 +142,11 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> int:
-        """Save the state of the cluster; see :meth:`zlayer_consensus.node.ConsensusNode.backup`.
+        """Save the state of the cluster, with every write that was acknowledged before; return its log index.
 
         ``on_chunk`` runs in the caller's event loop, so it does not delay the node.
+
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes.
         """
         on_chunk = checked_consumer(on_chunk)
         opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)
@@ -138,7 +159,13 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         return backup.index
 
     def changes(self) -> AsyncIterator[Change[Request, Response]]:
-        """Return an iterator over the changes from now on; see :meth:`zlayer_consensus.blocking.Node.changes`."""
+        """Return an iterator over copies of the changes of this node's state from now on, in log order, for one reader.
+
+        If the reader is 10,000 changes behind, one ``SnapshotRestored`` replaces the later ones: read the state again
+        then.
+
+        :raises NodeStopped: from the iterator, if the node stops by itself. After :meth:`shutdown`, the iteration ends.
+        """
         return _Changes(self)
 
     def while_leader(

@@ -15,6 +15,13 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     """An :class:`~zlayer_consensus.client.ApplicationClient` whose methods block. Threads can share it.
 
     It connects at the first call. ``with`` closes it.
+
+    >>> with Cluster(Counter) as cluster:
+    ...     client = cluster.client()  # outside a test: ApplicationClient(Counter, ["node1:8000", "node2:8000"])
+    ...     client.propose(Counter.add(5))
+    ...     client.query(Counter.value())
+    5
+    5
     """
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:

@@ -53,7 +53,11 @@ class _Methods:
     ) -> kv.LeaseResult: ...
 
     def execute(self, command: kv.Command, *, timeout: float | None = None) -> Any:
-        """Execute any request of :mod:`zlayer_consensus.kv`, with all its options, and return its result."""
+        """Execute ``command``, a request of :mod:`zlayer_consensus.kv` with all its options, and return its result.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises DomainError: if the store refuses it.
+        """
         return run_blocking(self._calls.execute(command, timeout))
 
     def watch(
@@ -65,7 +69,12 @@ class _Methods:
         prev_kv: bool = False,
         progress_seconds: float = 5.0,
     ) -> WatchStream:
-        """Return a watch that has not started yet; see :meth:`zlayer_consensus.kv.KeyValueClient.watch`."""
+        """Return a watch of ``key``, or with ``prefix`` of all keys that start with it. It has not started yet.
+
+        :param start_revision: the first revision to report; 0 for the changes after the watch has started.
+        :param prev_kv: whether each event also has the key as it was before.
+        :param progress_seconds: after so long without an event, the node has to confirm that it is up to date.
+        """
         from ._coordination import WatchStream
 
         reactor, client = self._background()
@@ -75,21 +84,30 @@ class _Methods:
         return WatchStream(reactor, watch)
 
     def lease(self, ttl: int = 10) -> Lease:
-        """Return a lease that is not granted yet; see :meth:`zlayer_consensus.kv.KeyValueClient.lease`."""
+        """Return a lease that is not granted yet. It outlasts a holder that has crashed by ``ttl`` seconds.
+
+        :raises ValueError: if ``ttl`` is not a whole number of at least 2.
+        """
         from ._coordination import Lease
 
         reactor, client = self._background()
         return Lease(reactor, client.lease(ttl))
 
     def lock(self, name: bytes | str, *, ttl: int = 10, timeout: float | None = None, value: bytes | str = b"") -> Lock:
-        """Return a lock that is not acquired yet; see :meth:`zlayer_consensus.kv.KeyValueClient.lock`."""
+        """Return the lock with this ``name``. It is not acquired yet.
+
+        :param ttl: the seconds for which it outlasts a holder that has crashed.
+        :param timeout: the seconds to wait for the lock; None for no limit. With 0, it is only taken if it is free.
+        :param value: the value of this contender's key, which can tell others who it is.
+        :raises ValueError: if the name is empty, or ``ttl`` or ``timeout`` is invalid.
+        """
         from ._coordination import Lock
 
         reactor, client = self._background()
         return Lock(reactor, client.lock(name, ttl=ttl, timeout=timeout, value=value))
 
     def election(self, name: bytes | str, *, ttl: int = 10) -> Election:
-        """Return an election; see :meth:`zlayer_consensus.kv.KeyValueClient.election`."""
+        """Return the election with this ``name``. A leader that has crashed is replaced after ``ttl`` seconds."""
         from ._coordination import Election
 
         reactor, client = self._background()
@@ -106,7 +124,7 @@ class KeyValueClient(BaseClient, ClusterMethods, _Methods):
     leases = blocking_call(RemoteKeys.leases, "_calls")
 
     def close(self) -> None:
-        """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
+        """End all calls, watches, leases and locks. Leases and locks that are held run out; they are not revoked."""
         super().close()
         if this_process() in self._in_background:
             reactor, client = self._background()
@@ -127,11 +145,14 @@ class LocalClient(BaseLocalClient, _Methods):
         return self._reactor.call(function)
 
     def leases(self, *, timeout: float | None = None) -> list[int]:
-        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        """Return the ids of all leases, in ascending order. The read is linearizable.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         return self._reactor.call(lambda: self._client.leases(timeout=timeout))
 
     def close(self) -> None:
-        """End all calls, watches, leases and locks; see :meth:`zlayer_consensus.kv.KeyValueClient.close`."""
+        """End all calls, watches, leases and locks. Leases and locks that are held run out; they are not revoked."""
         self._reactor.call(self._client.close)
 
     def __enter__(self) -> Self:

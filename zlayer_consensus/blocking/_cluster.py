@@ -57,7 +57,10 @@ class ClusterMethods(PerProcess[Any], MemberCalls):
         return run_blocking(getattr(self._cluster, name)(*args, **kwargs))
 
     def close(self) -> None:
-        """End all calls, and close all connections; see :meth:`zlayer_consensus.client.ClusterClient.close`."""
+        """End all calls, and close all connections.
+
+        Calls then fail with ``ClientClosed``, or with ``OutcomeUnknown`` if a command was sent already.
+        """
         run_blocking(self._cluster.close())
 
     def __enter__(self) -> Self:

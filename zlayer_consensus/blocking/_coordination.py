@@ -7,6 +7,7 @@ from typing import Self
 from .. import kv
 from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
 from .._bridge.methods import bind, blocking_iterator, blocking_method
+from .._util.functions import with_fields_of
 from ..errors import ConsensusError
 
 
@@ -16,13 +17,15 @@ class WatchStream(BaseWatchStream):
     A read that is interrupted loses no event. A watch that nothing refers to any more is closed.
     """
 
+    @with_fields_of(kv.WatchStream.start)
     def start(self) -> Self:
-        """Start the watch; see :meth:`zlayer_consensus.kv.WatchStream.start`."""
+        """Start the watch, and return it. The first read starts it, too."""
         self._reactor.call(self._start)
         return self
 
+    @with_fields_of(kv.WatchStream.read)
     def read(self, *, timeout: float | None = None) -> tuple[kv.Event, ...]:
-        """Wait for the next events; see :meth:`zlayer_consensus.kv.WatchStream.read`."""
+        """Wait for the next events, for ``timeout`` seconds or without a limit; return those of whole revisions."""
         if self._must_fetch():
             self._reactor.call(lambda: self._fetch(timeout))
         return self._take()
@@ -54,13 +57,17 @@ class Lease(BaseLease):
 
     revoke = blocking_method(kv.Lease.revoke)
 
+    @with_fields_of(kv.Lease.grant)
     def grant(self, *, timeout: float | None = None) -> Self:
-        """Create the lease, and start to renew it; see :meth:`zlayer_consensus.kv.Lease.grant`."""
+        """Create the lease within ``timeout`` seconds, start to renew it, and return it."""
         self._reactor.call(lambda: self._target.grant(timeout=timeout), undo=kv.Lease.revoke)
         return self
 
     def abandon(self, reason: str = "it was abandoned") -> None:
-        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live.
+
+        :param reason: the text of its ``LeaseLost``.
+        """
         self._reactor.call(lambda: self._target.abandon(reason))
 
     def when_ended(self) -> ConsensusError | None:
@@ -87,8 +94,9 @@ class Lock(BaseLock):
         """The lease of this acquisition. Keys that are attached to it are deleted when the lock is released."""
         return Lease(self._reactor, self._target.lease)
 
+    @with_fields_of(kv.Lock.acquire)
     def acquire(self) -> Self:
-        """Wait for the lock; see :meth:`zlayer_consensus.kv.Lock.acquire`."""
+        """Wait for the lock, and return it. If this fails, the contender leaves the queue."""
         self._reactor.call(self._target.acquire, undo=kv.Lock.release)
         return self
 
@@ -111,7 +119,8 @@ class Election(BaseElection):
     leader = blocking_method(kv.Election.leader)
     observe = blocking_iterator(kv.Election.observe)
 
+    @with_fields_of(kv.Election.campaign)
     def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
-        """Wait until this candidate leads; see :meth:`zlayer_consensus.kv.Election.campaign`."""
+        """Wait until this candidate leads with ``value``, for ``timeout`` seconds at most; return its lock."""
         campaign = bind(self._target.campaign, value, timeout=timeout)
         return Lock(self._reactor, self._reactor.call(campaign, undo=kv.Lock.release))

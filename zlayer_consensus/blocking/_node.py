@@ -12,7 +12,7 @@ from .._bridge.methods import Proxy, bind, blocking_method
 from .._bridge.node import BaseChanges, BaseNode, Report
 from .._bridge.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
-from .._util.functions import check_has_run, checked_consumer
+from .._util.functions import check_has_run, checked_consumer, with_fields_of
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions
 from ._calls import Calls
 from ._member_calls import MemberCalls
@@ -41,8 +41,9 @@ class Leadership(Proxy[twisted.Leadership[Request, Response]], Generic[Request, 
     @overload
     def propose(self, command: Request, /, *, timeout: float | None = None, frees_space: bool = False) -> Response: ...
 
+    @with_fields_of(twisted.Leadership.propose)
     def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Any:
-        """Propose a command only in this term; see :meth:`zlayer_consensus.node.Leadership.propose`."""
+        """Replicate a ``command`` only in this term, within ``timeout`` seconds, and return its result."""
         call = bind(self._target.propose, command, timeout=timeout, frees_space=frees_space)
         result: Response = self._reactor.call(call)
         return result
@@ -99,10 +100,16 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     @overload
     def propose(self, command: Request, /, **options: Unpack[ProposeOptions]) -> Response: ...
 
+    @with_fields_of(ConsensusNode.propose)
     def propose(self, command: Any, /, **options: Unpack[ProposeOptions]) -> Any:
-        """Replicate a command, and return its result; see :meth:`zlayer_consensus.node.ConsensusNode.propose`."""
+        """Replicate a ``command``, have it applied at most once, and return its result.
+
+        The ``options`` are those of ``ConsensusNode.propose``, such as ``timeout`` in seconds. After
+        ``OutcomeUnknown``, the command may have been applied, or may still be.
+        """
         return self._call("propose", command, **options)
 
+    @with_fields_of(ConsensusNode.query)
     def query(
         self,
         query: Query[_T, Request],
@@ -112,9 +119,10 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
-        """Return the result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.query`."""
+        """Return the result of a ``query``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set."""
         return cast("_T", self._call("query", query, stale=stale, timeout=timeout, forward=forward))
 
+    @with_fields_of(ConsensusNode.read_state)
     def read_state(
         self,
         read: Callable[[State], _T],
@@ -124,7 +132,10 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> _T:
-        """Return a copy of ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
+        """Return a copy of ``read(state)``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set.
+
+        ``read`` runs in the library's thread, and must not change the state.
+        """
         return self._reactor.call(lambda: self._read_state(read, stale=stale, timeout=timeout, forward=forward))
 
     @overload
@@ -136,6 +147,7 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
         return self._reactor.call(self._wait_until(condition, timeout))
 
+    @with_fields_of(ConsensusNode.backup)
     def backup(
         self,
         on_chunk: Callable[[bytes], object],
@@ -144,9 +156,11 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> int:
-        """Save the state of the cluster; see :meth:`zlayer_consensus.node.ConsensusNode.backup`.
+        """Save the state of the cluster, with every write that was acknowledged before; return its log index.
 
         ``on_chunk`` runs in the caller's thread, so it does not delay the node.
+
+        :param on_chunk: called with each chunk of the file that :doc:`/howto/backup` describes.
         """
         on_chunk = checked_consumer(on_chunk)
         opening = bind(self._target.serving.open_backup, stale=stale, timeout=timeout, forward=forward)

@@ -11,6 +11,7 @@ from twisted.web.iweb import IAgent
 
 from .._calls import Calls
 from .._encoding.raft_types import Request, Response
+from .._util.functions import with_fields_of
 from ._application_calls import ApplicationCalls, described
 from ._cluster import ClusterClient
 
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from ..tls import ClientTls
 
 
+@with_fields_of(ClusterClient)
 class ApplicationClient(ClusterClient, Calls[Request, Response]):
     """Sends the commands and queries of an application to its cluster.
 
@@ -30,6 +32,8 @@ class ApplicationClient(ClusterClient, Calls[Request, Response]):
     :param application: a subclass of :class:`~zlayer_consensus.Replicated`, or an
         :class:`~zlayer_consensus.Application`. A cluster that runs one with another name refuses every call with
         :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``.
+    :param addresses: ``host:port`` or the URL of one or more members; by default from the environment.
+    :param timeout: the default timeout of each call, in seconds.
     :raises TypeError: if the class has a mistake.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
@@ -63,7 +67,7 @@ class ApplicationClient(ClusterClient, Calls[Request, Response]):
         self._calls = ApplicationCalls(self._cluster, self._described)
 
     def at(self, address: str) -> Self:
-        """See :meth:`ClusterClient.at`."""
+        """Return a client that only asks the member at ``address``. It shares this one's connections."""
         client = super().at(address)
         client._calls = ApplicationCalls(client._cluster, self._described)
         return client

@@ -77,7 +77,7 @@ class ClusterClient(MemberCalls):
         return self._cluster.connection.caller.cluster.id
 
     def at(self, address: str) -> Self:
-        """Return a client that only asks the member at this address.
+        """Return a client that only asks the member at ``address``.
 
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
@@ -89,6 +89,7 @@ class ClusterClient(MemberCalls):
         """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
 
         :param node_id: the id of the expected member. Any other member refuses with the reason ``target_mismatch``.
+        :param timeout: seconds.
         """
         return self._administer("snapshot", node_id, timeout=timeout)
 

@@ -64,11 +64,17 @@ class ClusterCalls:
         await self.connection.caller.driver.close()
 
     async def status(self, *, timeout: float | None = None) -> Status:
-        """Return the status of one member. :meth:`at` chooses which."""
+        """Return the status of one member. :meth:`at` chooses which.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         return await self.send(STATUS, timeout, Retry.NEVER, json_as(Status))
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterStatus:
-        """Return the status of all members, as collected by one of them."""
+        """Return the status of all members, as collected by one of them.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         return await self.send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS, json_as(ClusterStatus))
 
     # The calls for members. ``MemberCalls`` has their defaults, and says what they promise.
@@ -152,6 +158,9 @@ class ClusterCalls:
         """Create the cluster for which the nodes wait, as ``zconsensus bootstrap`` does; return its id.
 
         See :meth:`ConsensusNode.create_cluster <zlayer_consensus.node.ConsensusNode.create_cluster>`.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises MembershipRefused: if a member belongs to a cluster, does not wait, or disagrees.
         """
         request = Request("POST", "/v1/bootstrap", b"{}", JSON, is_long=True, needs_cluster=False)
         return await self.send(request, timeout, Retry.UNLESS_DONE, json_field("cluster_id", str))
@@ -161,6 +170,8 @@ class ClusterCalls:
 
         Use :meth:`at` to choose the member. See :meth:`ConsensusNode.check_writes
         <zlayer_consensus.node.ConsensusNode.check_writes>`.
+
+        :param timeout: seconds; by default the client's ``timeout``.
         """
         request = Request("POST", "/v1/check", b"{}", JSON, waits=True)
         return await self.send(request, timeout, Retry.NEVER, json_field("index", int))

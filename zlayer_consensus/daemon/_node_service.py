@@ -122,6 +122,15 @@ def node_service(
     directory's identity. It writes no file, binds no port and starts no thread. Relative paths refer to the current
     directory at this moment.
 
+    In a file for ``twistd``:
+
+    >>> from twisted.application.service import Application
+    >>> from twisted.internet import reactor
+    >>> from zlayer_consensus import node_service
+    >>> members = {1: "127.0.0.1:7001", 2: "127.0.0.1:7002", 3: "127.0.0.1:7003"}
+    >>> application = Application("counter")
+    >>> node_service(1, members, "data1", Counter, reactor=reactor).setServiceParent(application)
+
     :param node_id: the id of this member.
     :param members: the initial members; the same list at each of them. With ``join``, this node's own entry is enough.
         A member without a client address has no listener for clients. If none has one, a mapping from ids to peer
@@ -306,7 +315,10 @@ class NodeService(Service, Generic[Request, Response, State]):
         reactor: Any,
         exit_on_failure: bool = False,
     ) -> NodeService[Request, Response, State]:
-        """Like :func:`node_service`, with the daemon's configuration (:ref:`from-environment`).
+        """Return a service for ``application`` on ``reactor``, with the daemon's configuration.
+
+        See :ref:`from-environment`. With ``exit_on_failure``, the process ends if a setting is wrong, or the node stops
+        by itself.
 
         :raises ConfigError: if a setting is wrong, or would have no effect. Its text names the file or the variable.
         """

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from .._config.consensus import ConsensusConfig
 from .._util.clock import install_monotonic_clock
+from .._util.functions import with_fields_of
 from ..node import Application, as_application
+from ._node_service import node_service
 
 if TYPE_CHECKING:
     from ..network import ITransport
@@ -19,6 +21,7 @@ if TYPE_CHECKING:
     from ._config._model import NodeConfig
 
 
+@with_fields_of(node_service, errors=False)
 def run(
     node_id: int,
     members: Sequence[InitialMember],
@@ -46,6 +49,7 @@ def run(
     node. The garbage collector, the interpreter's switch interval and the limit of open files are tuned. The reactor's
     clock becomes monotonic (:func:`~zlayer_consensus.install_monotonic_clock`).
 
+    :param members: the initial members, each with a client address; the same list at each of them.
     :param log_level: the lowest level that is logged. None leaves logging to the program.
     :param log_format: ``text``, or ``json`` for one JSON object per line.
     :raises TypeError: if ``application`` is not an :class:`~zlayer_consensus.Application`.
@@ -76,7 +80,12 @@ def run(
 
 
 def run_from_environment(application: Application | type[Any]) -> None:
-    """Like :func:`run`, with the daemon's configuration (:ref:`from-environment`), including its ``[log]``."""
+    """Run one node of ``application``, and the reactor, until the node stops.
+
+    This is :func:`run` with the daemon's configuration (:ref:`from-environment`), including its ``[log]``.
+
+    :raises SystemExit: if a setting is wrong, or the node fails.
+    """
     from ._assembly import Replacements
     from ._environment import config_from_environment
 

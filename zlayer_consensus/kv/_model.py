@@ -106,7 +106,7 @@ class Comparison(enum.IntEnum):
 
 
 class KeyValue(NamedTuple):
-    """A key with its value, as of one revision.
+    """A ``key`` with its ``value``, as of one revision.
 
     :param create_revision: the revision that created the key.
     :param mod_revision: the revision that last changed it.
@@ -136,7 +136,7 @@ class KeyValue(NamedTuple):
 
 @attrs.frozen
 class Put:
-    """Set a key. The result is a :class:`PutResult`.
+    """Set ``key`` to ``value``. The result is a :class:`PutResult`.
 
     :param lease: the id of the lease with which the key is deleted. With 0, the key leaves the lease that it had.
     :param prev_kv: whether to return the key as it was before.
@@ -158,6 +158,7 @@ class Delete:
 
     Beside other operations of a transaction, the range counts towards :data:`MAX_VISITED_KEYS`.
 
+    :param range_end: empty for only ``key``; else the exclusive upper bound, or :data:`TO_THE_END`.
     :param prev_kv: whether to return the deleted keys with their values.
     """
 
@@ -172,6 +173,7 @@ class Range:
 
     In a transaction, the whole range counts towards :data:`MAX_VISITED_KEYS`, whatever the limit is.
 
+    :param range_end: empty for only ``key``; else the exclusive upper bound, or :data:`TO_THE_END`.
     :param limit: maximum number of keys to return, after sorting; 0 for all.
     :param revision: read as of this revision; 0 for the newest.
     :param sort: the field to sort by; None for the key. Keys whose fields are equal are in ascending order.
@@ -202,6 +204,8 @@ class Compare:
 
     For a missing key or an empty range, all numbers are 0, and every comparison of the value is false.
 
+    :param target, comparison: which field is compared with the operand, and how.
+    :param range_end: empty for only ``key``; else the exclusive upper bound, or :data:`TO_THE_END`.
     :param operand: bytes for :attr:`Target.VALUE`, compared byte by byte; otherwise an integer.
     """
 
@@ -214,7 +218,7 @@ class Compare:
 
 @attrs.frozen
 class Txn:
-    """Run ``success`` if every comparison is true, otherwise ``failure``; atomically, in order, at one revision.
+    """Run ``success`` if all of ``compare`` are true, otherwise ``failure``; atomically, in order, at one revision.
 
     An operation sees the effects of earlier ones. All comparisons, also those of nested transactions, see the state
     before the outermost transaction. No key may be put twice, or both put and deleted. The result is a
@@ -325,6 +329,7 @@ class PutResult:
 class DeleteResult:
     """The result of a :class:`Delete` or a :class:`Revoke`.
 
+    :param revision: the store's revision afterwards.
     :param deleted: the number of deleted keys. If it is 0, the revision has not changed.
     :param prev_kvs: those keys with their values, if that was requested.
     """
@@ -341,6 +346,7 @@ class RangeResult:
     :param revision: the store's revision when the read began, also if it asked for an earlier one.
     :param more: whether the limit has left out keys.
     :param count: the number of keys in the whole range, regardless of the limit and of the bounds on revisions.
+    :param kvs: the keys with their values.
     """
 
     revision: int
@@ -355,7 +361,7 @@ class RangeResult:
 
 @attrs.frozen
 class TxnResult:
-    """The result of a :class:`Txn`: which branch ran, and the result of each of its operations."""
+    """The result of a :class:`Txn`: its ``revision``, whether it ``succeeded``, and the ``results`` of that branch."""
 
     revision: int
     succeeded: bool

@@ -120,6 +120,7 @@ class IRaftService(Interface):
         Call it in the reactor thread, once for each incoming request, in any order and with any concurrency. Do not
         cancel the Deferred when the caller disconnects: the work may be shared or partly done.
 
+        :param envelope, request: what the caller has passed to :meth:`INetwork.call`.
         :raises PeerRefused: if the envelope does not match this node, or the request breaks a rule. Nothing has
             changed.
         :raises NodeRemoved: if the committed configuration says that the *sender* was removed.
@@ -177,6 +178,7 @@ class INetwork(Interface):
             transport that cannot detect progress applies the timeout to the whole call.
         :param progress: a callback that the transport may ignore. Without it, a leader may mistake a slow link for a
             broken one.
+        :param envelope, request: the sender and the target, and the message.
         :raises PeerUnreachable: if no usable reply arrived in time: the address is invalid, nobody listens there, the
             connection broke, the timeout expired, :meth:`stop` was called, or the service failed with an error that is
             not meant for callers. ``sent`` is False only if the peer certainly never gets the request: the node then
@@ -187,7 +189,7 @@ class INetwork(Interface):
         """
 
     def transport(address: str) -> str:
-        """Return one word for the status that says how a peer is currently reached, such as ``stream`` or ``http``."""
+        """Return one word for the status that says how ``address`` is reached now, such as ``stream`` or ``http``."""
 
     def stop() -> Deferred[None]:
         """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed.
@@ -208,6 +210,7 @@ class ITransport(INetwork):
         If this fails, or takes longer than ``rpc_timeout``, the service stops with ``AddressInUse``. The result may be
         the bound ``IAddress``.
 
+        :param service: gets each request that arrives.
         :param endpoint: ``listen.peer``, a Twisted endpoint description. By default it is the member's address.
         """
 

@@ -13,7 +13,7 @@ from twisted.internet.task import deferLater
 
 from .._callers.timeouts import check_timeout
 from .._member_calls import MemberCalls, check_member, check_role
-from .._util.functions import checked_consumer
+from .._util.functions import checked_consumer, with_fields_of
 from ..errors import (
     DeadlineExceeded,
 )
@@ -51,8 +51,9 @@ class Administration(MemberCalls):
         view._waits_for_leader = False
         return view
 
+    @with_fields_of(MemberCalls.members)
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.members <zlayer_consensus.MemberCalls.members>`."""
+        """Fires with the members as this node knows them, which may include an uncommitted change."""
 
         async def members(parts: Parts) -> MembershipStatus:
             check_timeout(timeout)
@@ -70,6 +71,7 @@ class Administration(MemberCalls):
         """The members without a vote."""
         return self._runtime.membership.learners
 
+    @with_fields_of(MemberCalls.add_member)
     def add_member(
         self,
         member: int | str,
@@ -81,7 +83,10 @@ class Administration(MemberCalls):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.add_member <zlayer_consensus.MemberCalls.add_member>`."""
+        """Add the running node ``member``, an id or a name, at ``peer_address``; fires with the members.
+
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call.
+        """
 
         async def add(_parts: Parts) -> MembershipStatus:
             check_role(role)
@@ -92,12 +97,17 @@ class Administration(MemberCalls):
 
         return self._runtime.task(add)
 
+    @with_fields_of(MemberCalls.promote_member)
     def promote_member(
         self, member: int | str, *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.promote_member <zlayer_consensus.MemberCalls.promote_member>`."""
+        """Give the learner ``member`` a vote, once it has caught up; fires with the members.
+
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call.
+        """
         return self._change(ops.AddVoter(member, None, ""), timeout, forward)
 
+    @with_fields_of(MemberCalls.move_member)
     def move_member(
         self,
         member: int | str,
@@ -108,15 +118,23 @@ class Administration(MemberCalls):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.move_member <zlayer_consensus.MemberCalls.move_member>`."""
+        """Change the ``peer_address`` and the ``client_address`` of ``member``; fires with the members.
+
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call.
+        """
         return self._change(ops.ChangeAddress(member, peer_address, client_address, force), timeout, forward)
 
+    @with_fields_of(MemberCalls.replace_member)
     def replace_member(
         self, member: int | str, peer_address: str = "", *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.replace_member <zlayer_consensus.MemberCalls.replace_member>`."""
+        """Give a new id to ``member``, which runs with an empty data directory; fires with the members.
+
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call.
+        """
         return self._change(ops.ReplaceMember(member, peer_address), timeout, forward)
 
+    @with_fields_of(MemberCalls.remove_member)
     def remove_member(
         self,
         member: int | str,
@@ -126,27 +144,34 @@ class Administration(MemberCalls):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
-        """See :meth:`MemberCalls.remove_member <zlayer_consensus.MemberCalls.remove_member>`."""
+        """Remove ``member`` for good, or with ``retain`` only take its vote; fires with the members.
+
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call.
+        """
         return self._change(ops.RemoveVoter(member, retain, force), timeout, forward)
 
+    @with_fields_of(MemberCalls.transfer_leadership)
     def transfer_leadership(
         self, member: int | str | None = None, *, timeout: float | None = None, forward: bool | None = None
     ) -> Deferred[int]:
-        """See :meth:`MemberCalls.transfer_leadership <zlayer_consensus.MemberCalls.transfer_leadership>`.
+        """Transfer leadership to ``member``, by default the voter with the most complete log; fires with its id.
 
-        Meanwhile, proposals with ``forward=False`` fail with :class:`~zlayer_consensus.errors.TransferInProgress`.
+        ``timeout`` is in seconds. With ``forward=False``, only the leader accepts the call. Meanwhile, proposals with
+        ``forward=False`` fail with :class:`~zlayer_consensus.errors.TransferInProgress`.
         """
         return self._operate(ops.TransferLeadership(member), timeout, forward)
 
+    @with_fields_of(MemberCalls.wait_for_leader)
     def wait_for_leader(self, *, timeout: float | None = None) -> Deferred[int]:
-        """See :meth:`MemberCalls.wait_for_leader <zlayer_consensus.MemberCalls.wait_for_leader>`."""
+        """Wait until this node knows a leader, for ``timeout`` seconds or without a limit; fires with its id."""
         runtime = self._runtime
         known = partial(runtime.observers.until, lambda status: status.leader_id is not None)
         waiting = wait_at_most(timeout, runtime.clock, "a leader", known)
         return waiting.addCallback(lambda status: cast(int, status.leader_id))
 
+    @with_fields_of(MemberCalls.snapshot)
     def snapshot(self, *, timeout: float | None = None) -> Deferred[LogPosition]:
-        """See :meth:`MemberCalls.snapshot <zlayer_consensus.MemberCalls.snapshot>`."""
+        """Take a snapshot, within ``timeout`` seconds or without a limit; fires with its position in the log."""
         runtime = self._runtime
 
         async def take(parts: Parts) -> LogPosition:
@@ -158,6 +183,7 @@ class Administration(MemberCalls):
 
     # The names of the Rust crate.
 
+    @with_fields_of(MemberCalls.add_member)
     def add_learner(
         self,
         node_id: int | str,
@@ -169,14 +195,19 @@ class Administration(MemberCalls):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
-        """:meth:`add_member` for a learner, under its name in the Rust crate.
+        """Add a running node as a learner, which only keeps a copy; fires with the members.
 
+        This is :meth:`add_member` under its name in the Rust crate. ``timeout`` is in seconds. With ``forward=False``,
+        only the leader accepts the call.
+
+        :param node_id: its id or its name.
         :param blocking: whether to wait until it has caught up.
         :param auto_promote: whether it then becomes a voter.
         """
         operation = ops.AddLearner(node_id, peer_address, client_address, blocking, auto_promote)
         return self._change(operation, timeout, forward)
 
+    @with_fields_of(MemberCalls.add_member)
     def add_voter(
         self,
         node_id: int | str,
@@ -186,7 +217,13 @@ class Administration(MemberCalls):
         timeout: float | None = None,
         forward: bool | None = None,
     ) -> Deferred[MembershipStatus]:
-        """:meth:`add_member` for a voter, under its name in the Rust crate."""
+        """Add a running node as a voter, once it has caught up; fires with the members.
+
+        This is :meth:`add_member` under its name in the Rust crate. ``timeout`` is in seconds. With ``forward=False``,
+        only the leader accepts the call.
+
+        :param node_id: its id or its name.
+        """
         return self.add_member(node_id, peer_address, client_address, timeout=timeout, forward=forward)
 
     def change_membership(
@@ -200,8 +237,13 @@ class Administration(MemberCalls):
     ) -> Deferred[MembershipStatus]:
         """Make these members the voters, through a joint configuration.
 
+        :param voters: their ids.
         :param retain: keep the voters that are left out as learners; else they are removed permanently.
         :param force: make the change even if fewer than a quorum of the new voters are reachable.
+        :param timeout: seconds, a day at most; by default ``proposal_timeout``.
+        :param forward: False lets only the leader accept the call; by default ``forward_proposals``.
+        :return: the members, once the change is committed.
+        :raises MembershipRefused: if the change is not possible.
         """
         return self._change(ops.ChangeMembership(sorted(set(voters)), retain, force), timeout, forward)
 
@@ -260,6 +302,7 @@ class Administration(MemberCalls):
         :param stale: whether to save all entries that this node knows to be committed, without asking the
             leader. The latest writes may be missing.
         :param timeout: seconds to wait for the leader's read index. There is no limit for the snapshot itself.
+        :param forward: False lets only the leader make the backup.
         :raises DeadlineExceeded: like :meth:`ensure_linearizable`, which may also fail with ``Overloaded``.
         :raises NotLeader: also if this node has no state yet, because no leader has ever sent it any.
         :raises StorageFull: if there is no space for a snapshot.
@@ -279,8 +322,9 @@ class Administration(MemberCalls):
         """Check that writes through this node work; fires with the index of an entry that has gone through the log.
 
         The entry changes nothing, but is larger than a network packet. A follower forwards it, and waits until it has
-        come back from the leader. The parameters and errors are those of :meth:`propose`.
+        come back from the leader. The errors are those of :meth:`propose`.
 
+        :param timeout: seconds, a day at most; by default ``proposal_timeout``.
         :raises DeadlineExceeded: also if the entry was committed, but has not reached this node in time.
         """
         return self._runtime.task(lambda parts: self._check_writes(parts, timeout))

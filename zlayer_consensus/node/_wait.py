@@ -54,20 +54,30 @@ class Wait:
     def metrics(
         self, predicate: Callable[[Status], bool], *, timeout: float | None = None, what: str = "a condition"
     ) -> Deferred[Status]:
-        """Wait until ``predicate`` holds. It is called after every step of the node, so it should be fast.
+        """Wait until ``predicate(status)`` holds; fires with that status.
+
+        The predicate is called after every step of the node, so it should be fast.
 
         :param what: names the condition in the error of a timeout.
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
+        :raises DeadlineExceeded: after that time.
         """
         return wait_at_most(timeout, self._clock, what, lambda: self._observers.until(predicate))
 
     def applied_index_at_least(self, index: int, *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until ``index`` is applied."""
+        """Wait until the entry at ``index`` is applied; fires with the status.
+
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
+        :raises DeadlineExceeded: after that time.
+        """
         return self.metrics(lambda m: m.last_applied >= index, timeout=timeout, what=f"{index} to be applied")
 
     def ready(self, *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until this node is ready (see :attr:`Status.ready`).
+        """Wait until this node is ready (see :attr:`Status.ready`); fires with the status.
 
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
         :raises MemberUnfit: if it is unfit, for example because its migration has failed.
+        :raises DeadlineExceeded: after that time.
         """
 
         def is_ready(status: Status) -> bool:
@@ -78,11 +88,19 @@ class Wait:
         return self.metrics(is_ready, timeout=timeout, what="the node to be ready")
 
     def state(self, role: str, *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until the node has this role."""
+        """Wait until the node has this ``role``, such as ``leader`` or ``follower``; fires with the status.
+
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
+        :raises DeadlineExceeded: after that time.
+        """
         return self.metrics(lambda m: m.role == role, timeout=timeout, what=f"the role {role}")
 
     def voter_ids(self, ids: Iterable[int], *, timeout: float | None = None) -> Deferred[Status]:
-        """Wait until exactly these nodes are voters, and the configuration is not joint."""
+        """Wait until the voters are exactly ``ids``, and the configuration is not joint; fires with the status.
+
+        :param timeout: seconds; by default there is no limit, and 0 checks once.
+        :raises DeadlineExceeded: after that time.
+        """
         wanted = frozenset(ids)
 
         def met(metrics: Status) -> bool:

@@ -24,7 +24,7 @@ Token = Hashable
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPoint:
-    """The position of a snapshot in the log, with the configuration and the times at that position.
+    """The position ``last`` of a snapshot in the log, with the ``membership`` and the times at that position.
 
     :param time_ms: the leader's wall clock, in ms since 1970.
     :param elapsed_ms: the cluster time, in ms.

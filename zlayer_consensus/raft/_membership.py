@@ -346,7 +346,7 @@ class Membership:
 
     @classmethod
     def decode(cls, payload: bytes) -> Membership:
-        """Read the payload of a CONFIG entry.
+        """Return the configuration in the ``payload`` of a CONFIG entry.
 
         :raises ValueError: if the payload is not a valid configuration.
         """

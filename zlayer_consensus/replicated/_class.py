@@ -44,6 +44,23 @@ class Replicated(Describable):
     Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
     lists. Pass the class itself wherever an :class:`~zlayer_consensus.Application` is expected.
 
+    >>> from dataclasses import dataclass
+    >>> from zlayer_consensus import Replicated, command, query
+    >>> @dataclass
+    ... class Counter(Replicated):
+    ...     count: int = 0
+    ...
+    ...     @command
+    ...     def add(self, step: int) -> int:
+    ...         self.count += step
+    ...         return self.count
+    ...
+    ...     @query
+    ...     def value(self) -> int:
+    ...         return self.count
+    >>> Counter.add(5)  # a call, to pass to propose
+    Counter.add(step=5)
+
     :param name: the name of the application, as in ``class Seats(Replicated, name="seats")``; by default that of the
         class. The log records it. Subclasses do not inherit it.
     :cvar migrations: by name, functions that change the stored data for a new release. Each gets the stored fields as a

@@ -248,6 +248,7 @@ class Rows(Iterator[_Row], Generic[_Row]):
         into a ``timedelta``, and 0 and 1 into ``bool``. The validators of a model do not run. A field without a
         column of its own name gets that of its alias.
 
+        :param kind: ``dict``, or the class.
         :raises sqlite3.ProgrammingError: if two columns have the same name, or when a row that does not fit is fetched.
         """
         if repeated := [name for name, count in Counter(self.columns).items() if count > 1]:
@@ -325,7 +326,7 @@ class Database:
     """
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Rows:
-        """Run one statement. All its rows are fetched at once, except in a query.
+        """Run the statement ``sql``, and return its rows. They are all fetched at once, except in a query.
 
         :param parameters: None, numbers, text or bytes. A ``Decimal``, ``UUID``, ``date``, ``time`` or ``datetime`` is
             passed as text, and so is the value of an enum, unless the enum is derived from ``int``. An aware
@@ -334,12 +335,12 @@ class Database:
         raise NotImplementedError
 
     def executemany(self, sql: str, parameters: Iterable[Parameters]) -> None:
-        """Run one statement for each set of parameters."""
+        """Run the statement ``sql`` once for each item of ``parameters``."""
         for each in parameters:
             self.execute(sql, each)
 
     def executescript(self, script: str) -> None:
-        """Run statements that are separated by semicolons. Unlike the method of :mod:`sqlite3`, it does not commit."""
+        """Run a ``script`` of statements that are separated by semicolons. Unlike :mod:`sqlite3`, never commit."""
         check_script(script)
         for _, statement in statements_of(script):
             self.execute(statement)

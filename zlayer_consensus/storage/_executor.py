@@ -58,7 +58,9 @@ class ThreadExecutor:
         self._stopped = False
 
     def run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
-        """See :meth:`IExecutor.run`. The first call starts the thread.
+        """Run ``call(*args)`` with these ``args`` after all earlier calls; fires with its result, in the reactor.
+
+        The first call starts the thread.
 
         :raises RuntimeError: after ``stop``.
         """
@@ -88,7 +90,7 @@ class ThreadExecutor:
             self._reactor.callFromThread(done.callback, result)
 
     def stop(self) -> Deferred[None]:
-        """See :meth:`IExecutor.stop`."""
+        """End the thread when all submitted calls have ended; fires afterwards. Idempotent."""
         if self._stopped or not self._started:
             self._stopped = True
             return succeed(None)

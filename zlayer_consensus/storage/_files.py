@@ -69,7 +69,7 @@ class IFile(Interface):
         """Write ``size`` zero bytes at ``offset``, so that later writes there need no new disk space."""
 
     def resize(size: int) -> None:
-        """Change the file's size. Growing allocates disk space at once and fills it with zeros; shrinking frees it.
+        """Change the file's ``size`` in bytes. Growing allocates space at once and zeroes it; shrinking frees it.
 
         Durable only after ``sync``.
 
@@ -98,50 +98,50 @@ class IFileSystem(Interface):
     """
 
     def mkdir(path: str) -> None:
-        """Create a directory that only its owner can use, unless it exists. Durable after ``sync_dir`` of the parent.
+        """Create the directory ``path`` for its owner only, unless it exists. Durable after ``sync_dir`` of the parent.
 
         :raises StorageFailed: if the path is not a directory, belongs to another user, or is writable by all.
         """
 
     def create(path: str) -> IFile:
-        """Create an empty file with access for the owner only, and open it for writing. It must not exist yet."""
+        """Create the file ``path`` for its owner only, and return it, open for writing. It must not exist yet."""
 
     def open(path: str) -> IFile:
-        """Open an existing file for writing. Symbolic links are not followed."""
+        """Return the existing file ``path``, open for writing. Symbolic links are not followed."""
 
     def read(path: str, offset: int, size: int) -> bytes:
-        """Read ``size`` bytes from ``offset``; fewer only at the end of the file."""
+        """Return ``size`` bytes of the file ``path`` from ``offset``; fewer only at the end of the file."""
 
     def size(path: str) -> int:
-        """Return a file's size in bytes."""
+        """Return the size of the file ``path`` in bytes."""
 
     def exists(path: str) -> bool:
-        """Return whether a file or directory with this path exists."""
+        """Return whether there is a file or a directory at ``path``."""
 
     def list(path: str) -> list[str]:
-        """Return the names in a directory, sorted.
+        """Return the names in the directory ``path``, sorted.
 
         :raises StorageFailed: if the path is a file or a symbolic link. A recursive deletion therefore cannot follow a
             link out of the directory.
         """
 
     def rename(old: str, new: str) -> None:
-        """Rename a file or directory within its directory, and replace a file that has the new name. Atomic."""
+        """Rename a file or directory from ``old`` to ``new`` within its directory, and replace a file there. Atomic."""
 
     def remove(path: str) -> None:
-        """Delete an empty directory, or a file."""
+        """Delete the file or the empty directory ``path``."""
 
     def free(path: str) -> int:
-        """Return the approximate free space for new files in a directory, in bytes."""
+        """Return the approximate free space for new files in the directory ``path``, in bytes."""
 
     def total(path: str) -> int:
-        """Return the size of the file system that holds a directory, in bytes."""
+        """Return the size of the file system that holds the directory ``path``, in bytes."""
 
     def sync_dir(path: str) -> None:
-        """Make earlier creations, renames and deletions in a directory durable."""
+        """Make earlier creations, renames and deletions in the directory ``path`` durable."""
 
     def lock(path: str) -> IFileLock:
-        """Lock a file exclusively, and write this process's id into it. Creates the file if needed.
+        """Lock the file ``path``, which is created if needed, write this process's id into it, and return the lock.
 
         :raises StorageLocked: if another process, or another caller in this one, holds the lock. The error names the
             holder.
@@ -305,6 +305,8 @@ os.register_at_fork(after_in_child=_close_inherited_locks)
 class RealFileSystem:
     """The operating system's file system. Files get mode 0600, directories 0700.
 
+    Every method may raise ``StorageFailed``, or its subclass ``StorageFull``.
+
     :param waits: called when the process has run out of file descriptors. If it returns True, the operation sleeps and
         retries, and calls it again after each failure. If it returns False, the operation fails. The default is to
         fail.
@@ -341,7 +343,7 @@ class RealFileSystem:
             )
 
     def mkdir(self, path: str) -> None:
-        """See :meth:`IFileSystem.mkdir`."""
+        """Create the directory ``path`` for its owner only, unless it exists. Durable after the parent is synced."""
         with _translated("mkdir", path):
             try:
                 os.mkdir(path, 0o700)
@@ -356,17 +358,17 @@ class RealFileSystem:
                 raise StorageFailed("mkdir", path, "every user may write to it")
 
     def create(self, path: str) -> IFile:
-        """See :meth:`IFileSystem.create`."""
+        """Create the file ``path`` for its owner only, and return it, open for writing. It must not exist yet."""
         with _translated("create", path):
             return _RealFile(path, self._opened(_open, path, os.O_WRONLY | os.O_CREAT | os.O_EXCL), self.syncs)
 
     def open(self, path: str) -> IFile:
-        """See :meth:`IFileSystem.open`."""
+        """Return the existing file ``path``, open for writing. Symbolic links are not followed."""
         with _translated("open", path):
             return _RealFile(path, self._opened(_open, path, os.O_WRONLY), self.syncs)
 
     def read(self, path: str, offset: int, size: int) -> bytes:
-        """See :meth:`IFileSystem.read`."""
+        """Return ``size`` bytes of the file ``path`` from ``offset``; fewer only at the end of the file."""
         with _translated("read", path):
             fd = self._opened(_open, path, os.O_RDONLY)
             try:
@@ -383,12 +385,12 @@ class RealFileSystem:
                 os.close(fd)
 
     def size(self, path: str) -> int:
-        """See :meth:`IFileSystem.size`."""
+        """Return the size of the file ``path`` in bytes."""
         with _translated("size", path):
             return os.stat(path, follow_symlinks=False).st_size
 
     def exists(self, path: str) -> bool:
-        """See :meth:`IFileSystem.exists`."""
+        """Return whether there is a file or a directory at ``path``."""
         with _translated("exists", path):
             try:
                 os.stat(path, follow_symlinks=False)
@@ -397,31 +399,31 @@ class RealFileSystem:
             return True
 
     def list(self, path: str) -> list[str]:
-        """See :meth:`IFileSystem.list`."""
+        """Return the names in the directory ``path``, sorted."""
         with _translated("list", path):
             if os.path.islink(path):
                 raise StorageFailed("list", path, "it is a symbolic link; for another disk, use a mount point")
             return sorted(self._opened(os.listdir, path))
 
     def rename(self, old: str, new: str) -> None:
-        """See :meth:`IFileSystem.rename`."""
+        """Rename a file or directory from ``old`` to ``new`` within its directory, and replace a file there. Atomic."""
         with _translated("rename", old):
             os.replace(old, new)
 
     def free(self, path: str) -> int:
-        """See :meth:`IFileSystem.free`."""
+        """Return the approximate free space for new files in the directory ``path``, in bytes."""
         with _translated("free", path):
             found = os.statvfs(path)
         return found.f_bavail * found.f_frsize
 
     def total(self, path: str) -> int:
-        """See :meth:`IFileSystem.total`."""
+        """Return the size of the file system that holds the directory ``path``, in bytes."""
         with _translated("total", path):
             found = os.statvfs(path)
         return found.f_blocks * found.f_frsize
 
     def remove(self, path: str) -> None:
-        """See :meth:`IFileSystem.remove`."""
+        """Delete the file or the empty directory ``path``."""
         with _translated("remove", path):
             if stat.S_ISDIR(os.stat(path, follow_symlinks=False).st_mode):
                 os.rmdir(path)
@@ -429,7 +431,7 @@ class RealFileSystem:
                 os.unlink(path)
 
     def sync_dir(self, path: str) -> None:
-        """See :meth:`IFileSystem.sync_dir`."""
+        """Make earlier creations, renames and deletions in the directory ``path`` durable."""
         with _translated("sync", path):
             fd = self._opened(os.open, path, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -438,7 +440,10 @@ class RealFileSystem:
                 os.close(fd)
 
     def lock(self, path: str) -> IFileLock:
-        """See :meth:`IFileSystem.lock`."""
+        """Lock the file ``path``, which is created if needed, write this process's id into it, and return the lock.
+
+        :raises StorageLocked: if another process, or another caller in this one, holds it.
+        """
         with _translated("lock", path):
             fd = self._opened(_open, path, os.O_RDWR | os.O_CREAT)
             try:

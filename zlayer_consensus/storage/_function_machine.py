@@ -84,7 +84,7 @@ class FunctionStateMachine:
         alsoProvides(self, IStateTimers)
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
-        """See :meth:`IStateMachine.apply`."""
+        """Call the function with the state, ``command`` and, if it takes that, ``context``; return its result."""
         if self._takes_context:
             return self._function(self.state, command, context)
         return self._function(self.state, command)
@@ -112,7 +112,7 @@ class FunctionStateMachine:
         self.state = reader.finish()
 
     def snapshot(self, version: int = 1) -> Iterator[bytes]:
-        """See :meth:`IStateMachine.snapshot`. The whole state is encoded before the method returns."""
+        """Encode the whole state at once, and return an iterator over its chunks. ``version`` is not used."""
         return iter([chunk for chunk in self.snapshot_steps() if chunk])
 
     def snapshot_steps(self) -> Iterator[bytes]:
@@ -134,7 +134,7 @@ class FunctionStateMachine:
         return self._codec.digest(self.state)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
-        """See :meth:`IStateMachine.restore`. Each chunk is decoded when it arrives."""
+        """Replace the state by the snapshot in ``chunks``. Each chunk is decoded when it arrives."""
         reader = self._codec.reader()
         async for chunk in chunks:
             reader.feed(chunk)

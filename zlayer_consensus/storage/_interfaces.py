@@ -117,13 +117,16 @@ class ILogStore(Interface):
         """
 
     def adopt(identity: Identity) -> Deferred[None]:
-        """Set ``node_id``, ``cluster_id``, ``origin`` and ``name`` durably. Only once, before the first write."""
+        """Set ``node_id``, ``cluster_id``, ``origin`` and ``name`` durably. Only once, before the first write.
+
+        :param identity: has the new values, and the store's own incarnation.
+        """
 
     def save_run_ids(known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
-        """Save the newest known run id of each node, by incarnation. They are durable before any later write is."""
+        """Save ``known_run_ids``, the newest of each node, by incarnation. They are durable before later writes are."""
 
     def write(write: LogWrite) -> Deferred[None]:
-        """Start a write. Fires when this write and all earlier ones are durable.
+        """Start a ``write``. Fires when this write and all earlier ones are durable.
 
         Calls may overlap; they take effect and fire in call order. Waiting writes may share one sync. After a crash, a
         write that had not fired may be partially present: a prefix of its entries.
@@ -175,6 +178,9 @@ class IStateMachine(Interface):
         Called once per entry, in log order. Callers get copies of the result. A
         :class:`~zlayer_consensus.errors.DomainError` is a result, too, and must leave the same state on every replica.
         Any other exception stops the node before ``last_applied`` advances.
+
+        :param command: the decoded request.
+        :param context: the entry's index, its times, and the cluster's version.
         """
 
     def snapshot(version: int) -> Iterator[Any]:
@@ -247,6 +253,8 @@ class IStateVersions(Interface):
         Every replica calls it at the cluster's first entry, and at each entry that raises the cluster's version. If it
         returns a Deferred, or is a coroutine, the node applies nothing and starts no snapshot until that has ended.
         Heartbeats and stale reads go on.
+
+        :param context: the entry's index, its times, and the cluster's version.
         """
 
 
@@ -257,6 +265,8 @@ class INewCluster(Interface):
         """Change the state under the rules of ``apply``. Every exception stops the node.
 
         Every replica calls it at the first entry of a cluster that was restored. See :ref:`new-cluster`.
+
+        :param context: the entry's index, its times, and the cluster's version.
         """
 
 
@@ -291,6 +301,7 @@ class IStateTimers(Interface):
         It may do only a part of a large job. As long as ``next_timer`` is still due, further entries follow, at least
         10 ms apart.
 
+        :param context: the entry's index, its times, and the cluster's version.
         :return: any value, for the node's subscribers. It is neither encoded nor copied.
         """
 
@@ -321,7 +332,7 @@ class ISnapshotWriter(Interface):
     """Writes a snapshot of the local state machine."""
 
     def write(chunk: bytes) -> Deferred[None]:
-        """Append one chunk; its boundaries are kept. Fires when the next chunk may be written."""
+        """Append one ``chunk``; its boundaries are kept. Fires when the next chunk may be written."""
 
     def publish() -> Deferred[Manifest]:
         """Make the snapshot durable and the newest one, and delete older ones beyond the number kept.
@@ -343,7 +354,7 @@ class ISnapshotReader(Interface):
     manifest: Manifest = Attribute("The snapshot's :class:`Manifest`.")
 
     def read(part: int, offset: int, size: int) -> Deferred[bytes]:
-        """Read up to ``size`` raw bytes of a part, for a transfer. Empty only at the end of the part.
+        """Read up to ``size`` raw bytes of a ``part`` from ``offset``, for a transfer. Empty only at the part's end.
 
         :raises StorageCorrupt: if the part is damaged, at the latest when its last byte is read.
         """
@@ -366,7 +377,7 @@ class ISnapshotReceiver(Interface):
     complete: bool = Attribute("Whether all parts were received.")
 
     def write(part: int, offset: int, data: bytes) -> Deferred[None]:
-        """Append raw bytes at ``position``.
+        """Append the raw bytes ``data`` at ``position``, which ``part`` and ``offset`` repeat.
 
         :raises ValueError: if the bytes are not at ``position``, exceed the part, or complete a part with the wrong
             digest. In the last case the part starts over. Nothing else has changed.
@@ -422,7 +433,7 @@ class IStateMachineStore(Interface):
         """
 
     def receiver(manifest: Manifest) -> ISnapshotReceiver:
-        """Start receiving a snapshot, or continue the current transfer if it has the same manifest.
+        """Start receiving a snapshot, or continue the current transfer if it has the same ``manifest``.
 
         A transfer can thus continue after a lost connection. A current transfer with another manifest is cancelled,
         and its receiver refuses further writes.

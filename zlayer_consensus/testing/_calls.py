@@ -24,7 +24,7 @@ class NodeCalls(Calls[Request, Response], MemberCalls, Generic[Request, Response
         self._call_node = call
 
     def read_state(self, read: Callable[[State], _T], /, *, stale: bool = False, timeout: float | None = None) -> _T:
-        """Return ``read(state)``; see :meth:`zlayer_consensus.node.ConsensusNode.read_state`."""
+        """Return ``read(state)``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set."""
         return cast("_T", self._call("read_state", read, stale=stale, timeout=timeout))
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:

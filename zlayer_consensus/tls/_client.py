@@ -51,6 +51,7 @@ class ClientTls:
 
         :param host: the name or IP address that the other side's certificate must have. Otherwise the connection fails
             with :exc:`HandshakeFailed`.
+        :param reactor: for timeouts.
         """
         return wrap_endpoint(lambda: self._create(host), endpoint, reactor)
 

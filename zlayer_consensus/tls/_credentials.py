@@ -190,6 +190,8 @@ class ListenerTls:
 
         Handshakes and decryption have their own share of the event loop's time and of memory, so that they delay no
         heartbeat. If there are too many handshakes at once, the oldest are aborted.
+
+        :param reactor: for timeouts.
         """
         self._reactor = reactor
         return TlsListener(lambda: TlsConnection(self._loaded.context), self._log_refusal, factory, reactor)
@@ -271,6 +273,7 @@ class PeerTls(ListenerTls):
     :param key: path of its private key, without a passphrase, and not accessible to all users of the machine.
     :param authority: path of one or more CA certificates, which have issued those of the members.
     :param crl: path of the certificate revocation lists of these CAs; empty if there are none.
+    :param options: private; for the toolkit's own use.
     :raises ConfigError: if a file cannot be used. Its field is the name of the parameter.
     """
 
@@ -287,6 +290,7 @@ class PeerTls(ListenerTls):
 
         :param name: the member's name in the configuration; empty if any member will do. If another member responds,
             the connection fails with :exc:`HandshakeFailed`, and the other one learns nothing but this node's address.
+        :param reactor: for timeouts.
         """
         return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 

@@ -113,7 +113,10 @@ class BaseKeyValueClient(ABC):
         revision: int = 0,
         stale: bool = False,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over a range as of one revision, and read it in pages. The parameters are those of :meth:`range`."""
+        """Iterate over the keys that start with ``prefix``, from ``start`` up to but not including ``end``, in pages.
+
+        All are read as of ``revision``; 0 is the newest. With ``stale``, they come from a member's local state.
+        """
         return self._backend.scan(prefix, start=start, end=end, revision=revision, stale=stale)
 
     @overload
@@ -134,7 +137,11 @@ class BaseKeyValueClient(ABC):
     ) -> Deferred[LeaseResult]: ...
 
     def execute(self, command: Command, *, timeout: float | None = None) -> Deferred[Any]:
-        """Execute any request of :mod:`zlayer_consensus.kv`, with all its options, and return its result."""
+        """Execute ``command``, a request of :mod:`zlayer_consensus.kv` with all its options, and return its result.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises DomainError: if the store refuses it.
+        """
         return Deferred.fromCoroutine(self._backend.execute(command, timeout))
 
     # Coordination
@@ -178,7 +185,8 @@ class BaseKeyValueClient(ABC):
 
         :param name: the keys directly below ``name + b"/"`` belong to the lock. Other names, also ``name/other``, are
             independent of it.
-        :param ttl: as for :meth:`lease`. The lock is lost if the cluster is not available for about half as long.
+        :param ttl: the seconds for which it outlasts a holder that has crashed. The lock is lost if the cluster is not
+            available for about half as long.
         :param timeout: the seconds to wait for the lock; None for no limit. With 0, it is only taken if it is free.
         :param value: the value of this contender's key, which can tell others who it is.
         :raises ValueError: if the name is empty, or ``ttl`` or ``timeout`` is invalid.
@@ -186,5 +194,5 @@ class BaseKeyValueClient(ABC):
         return Lock(self._backend, to_bytes(name), to_bytes(value), ttl, timeout)
 
     def election(self, name: bytes | str, *, ttl: int = 10) -> Election:
-        """Return an election, in which to take part or which to observe. The parameters are those of :meth:`lock`."""
+        """Return the election with this ``name``. A leader that has crashed is replaced after ``ttl`` seconds."""
         return Election(self._backend, to_bytes(name), ttl)

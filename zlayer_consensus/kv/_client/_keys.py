@@ -86,12 +86,14 @@ class Keys:
     async def get(
         self, key: bytes | str, *, revision: int = 0, stale: bool = False, timeout: float | None = None
     ) -> KeyValue | None:
-        """Read a key.
+        """Return ``key`` with its value and its revisions.
 
         :param revision: read the key as of this revision; 0 for the newest.
         :param stale: read a member's local state, which may be out of date but needs no leader. Otherwise the read
             reflects every write that was acknowledged before it.
+        :param timeout: seconds; by default the client's ``timeout``.
         :return: None if there is no such key.
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``, if the store lacks ``revision``.
         """
         result = await self.read(Range(key, revision=revision), stale, timeout)
         return result.kvs[0] if result.kvs else None
@@ -99,22 +101,30 @@ class Keys:
     async def put(
         self, key: bytes | str, value: bytes | str, *, lease: int = 0, timeout: float | None = None
     ) -> PutResult:
-        """Set a key.
+        """Set ``key`` to ``value``, and return the new revision in a result. A ``str`` is encoded in UTF-8.
 
         :param lease: the :attr:`~Lease.id` of a lease with which the key is deleted. With 0, the key has none.
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises DomainError: if the store refuses it, as with the reason ``lease_not_found``.
+        :raises OutcomeUnknown: the write may have been applied, or may still be.
         """
         return cast("PutResult", await self.execute(Put(key, value, lease), timeout))
 
     async def delete(self, key: bytes | str, *, timeout: float | None = None) -> DeleteResult:
-        """Delete a key."""
+        """Delete ``key``, and return a result whose ``deleted`` is 1 if it existed, and otherwise 0.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises OutcomeUnknown: the write may have been applied, or may still be.
+        """
         return cast("DeleteResult", await self.execute(Delete(key), timeout))
 
     async def delete_prefix(self, prefix: bytes | str, *, timeout: float | None = None) -> DeleteResult:
-        """Delete all keys that start with a prefix. An empty prefix deletes every key.
+        """Delete all keys that start with ``prefix``. An empty prefix deletes every key.
 
         Up to 10,000 keys are deleted atomically. More are deleted in parts, in the order of the keys, which also needs
         the right to read them. The timeout then applies to each part, and after an error some parts may be deleted.
 
+        :param timeout: seconds; by default the client's ``timeout``.
         :return: the number of all deleted keys, and the revision after the last part.
         """
         rest = range_of(prefix)
@@ -146,13 +156,16 @@ class Keys:
         stale: bool = False,
         timeout: float | None = None,
     ) -> RangeResult:
-        """Read any number of keys at one revision, in byte order. :meth:`scan` needs less memory for many.
+        """Return any number of keys at one revision, in byte order. :meth:`scan` needs less memory for many.
 
         :param prefix: only keys that start with this prefix.
         :param start, end: only keys from ``start`` up to, but not including, ``end``.
         :param limit: the maximum number of keys; 0 for all.
         :param keys_only: leave out the values.
-        :param revision, stale: as for :meth:`get`.
+        :param revision: read as of this revision; 0 for the newest.
+        :param stale: read a member's local state, which may be out of date but needs no leader.
+        :param timeout: seconds; by default the client's ``timeout``.
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``, if the store lacks ``revision``.
         """
         request = attrs.evolve(range_of(prefix, start, end), limit=limit, revision=revision, keys_only=keys_only)
         return await self.read(request, stale, timeout)
@@ -167,7 +180,10 @@ class Keys:
         revision: int = 0,
         stale: bool = False,
     ) -> AsyncIterator[KeyValue]:
-        """Iterate over a range as of one revision, and read it in pages. The parameters are those of :meth:`range`."""
+        """Iterate over the keys that start with ``prefix``, from ``start`` up to but not including ``end``, in pages.
+
+        All are read as of ``revision``; 0 is the newest. With ``stale``, they come from a member's local state.
+        """
         limit = _FIRST_PAGE
         while True:
             page = await self.range(prefix, start=start, end=end, limit=limit, revision=revision, stale=stale)
@@ -187,11 +203,20 @@ class Keys:
         *,
         timeout: float | None = None,
     ) -> TxnResult:
-        """Atomically execute the operations of ``success`` in order if all comparisons hold, else of ``failure``."""
+        """Atomically execute the operations of ``success`` in order if all of ``compare`` hold, else of ``failure``.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        :return: which branch ran, and the result of each of its operations.
+        :raises DomainError: if the store refuses it, as with the reason ``duplicate_key``.
+        :raises OutcomeUnknown: the write may have been applied, or may still be.
+        """
         return cast("TxnResult", await self.execute(Txn(compare, success, failure), timeout))
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> int:
-        """Remove the history before a revision; return the oldest revision that can still be read."""
+        """Remove the history before ``revision``; return the oldest revision that can still be read.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         result: CompactResult = await self.execute(Compact(revision), timeout)
         return result.compacted
 
@@ -216,7 +241,10 @@ class RemoteKeys(Keys):
         return await self._calls.query(encode_query(request), timeout, stale, partial(_range_result_of, request))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
-        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        """Return the ids of all leases, in ascending order. The read is linearizable.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         request = Request("POST", "/v3/lease/leases", b"{}", V3_HEADERS, waits=True)
         found = await self._cluster.send(request, timeout, Retry.ALWAYS, json_as(_Leases))
         return sorted(int(each.id) for each in found.leases)

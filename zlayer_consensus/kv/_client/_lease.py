@@ -82,6 +82,7 @@ class Lease:
     def grant(self, *, timeout: float | None = None) -> Deferred[Self]:
         """Create the lease, and start to renew it.
 
+        :param timeout: seconds; by default the client's ``timeout``.
         :raises RuntimeError: if this was called before.
         """
 
@@ -120,7 +121,10 @@ class Lease:
         return succeed(None) if was_lost else revoking
 
     def abandon(self, reason: str = "it was abandoned") -> None:
-        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live."""
+        """Treat the lease as lost: stop renewing it, so that the cluster ends it after its time to live.
+
+        :param reason: the text of its ``LeaseLost``.
+        """
         if not self._ended.has_happened:
             self._ended.happen(LeaseLost(self._id, reason))
 

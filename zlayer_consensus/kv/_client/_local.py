@@ -49,7 +49,10 @@ class LocalClient(BaseKeyValueClient):
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)
 
     def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
-        """Return the ids of all leases, in ascending order. The read is linearizable."""
+        """Return the ids of all leases, in ascending order. The read is linearizable.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
 
         async def run() -> list[int]:
             self._backend.check_thread()

@@ -340,8 +340,9 @@ class Election:
         """Wait until this candidate leads. An earlier campaign or leadership of this object ends first.
 
         :param value: what the others see, such as this program's address.
-        :param timeout: as for :meth:`KeyValueClient.lock`. The errors are those of :meth:`Lock.acquire`.
+        :param timeout: the seconds to wait; None for no limit. With 0, it only leads if nobody else does.
         :return: the acquired lock, which has the fencing token, and tells when the leadership is lost.
+        :raises DeadlineExceeded: after ``timeout``. The other errors are those of :meth:`Lock.acquire`.
         """
         earlier, self._lock = self._lock, Lock(self._backend, self.name, to_bytes(value), self._ttl, timeout)
         lock = self._lock
@@ -350,8 +351,9 @@ class Election:
         return lock.acquire()
 
     def proclaim(self, value: bytes | str, *, timeout: float | None = None) -> Deferred[None]:
-        """Change the leader's value, without another election.
+        """Change the leader's ``value``, without another election.
 
+        :param timeout: seconds; by default the client's ``timeout``.
         :raises LockLost: if this candidate does not lead.
         """
 
@@ -367,11 +369,14 @@ class Election:
         return Deferred.fromCoroutine(run())
 
     def resign(self) -> Deferred[None]:
-        """Give up the leadership or the campaign, if there is one; see :meth:`Lock.release`."""
+        """Give up the leadership or the campaign, if there is one. This never fails."""
         return succeed(None) if self._lock is None else self._lock.release()
 
     def leader(self, *, timeout: float | None = None) -> Deferred[KeyValue | None]:
-        """Return the leader's key, or None if nobody leads. Its ``create_revision`` is the leader's fencing token."""
+        """Return the leader's key, or None if nobody leads. Its ``create_revision`` is the leader's fencing token.
+
+        :param timeout: seconds; by default the client's ``timeout``.
+        """
         return Deferred.fromCoroutine(self._queue.read(self._first, timeout)).addCallback(self._leader_in)
 
     @raises_if_resumed

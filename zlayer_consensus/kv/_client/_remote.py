@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
 from ..._callers.retries import SILENCE_TIMEOUT
+from ..._util.functions import with_fields_of
 from ...client import ClusterClient, Request, Retry, deferred_method
 from .._model import Command, Range, RangeResult, Result, Watch
 from ._backend import OpenWatch
@@ -24,6 +25,7 @@ _LOCK_WATCHES: Final = 64
 """For how many locks the client opens a watch. It polls the others."""
 
 
+@with_fields_of(ClusterClient)
 class KeyValueClient(BaseKeyValueClient, ClusterClient):
     """A client of the key-value store for Twisted programs. It uses a cluster over HTTP, and can also administer it.
 
@@ -37,6 +39,17 @@ class KeyValueClient(BaseKeyValueClient, ClusterClient):
 
     It also has the behaviour, the methods and the parameters of a :class:`~zlayer_consensus.client.ClusterClient`.
 
+    >>> from zlayer_consensus import kv
+    >>> async def greet(client):
+    ...     await client.put("greeting", "hello")
+    ...     return (await client.get("greeting")).value
+    >>> with Cluster(kv.APPLICATION) as cluster:
+    ...     client = kv.LocalClient(cluster.node())  # in another process: kv.KeyValueClient(reactor, ["node1:8000"])
+    ...     cluster.wait(greet(client))
+    b'hello'
+
+    :param addresses: ``host:port`` or the URL of one or more members; by default from the environment.
+    :param timeout: the default timeout of each call, in seconds.
     :param max_watches: how many watches the program may have at a time. Each needs a connection.
     """
 
@@ -72,7 +85,7 @@ class KeyValueClient(BaseKeyValueClient, ClusterClient):
         self._keys = RemoteKeys(self._cluster)
 
     def at(self, address: str) -> Self:
-        """See :meth:`ClusterClient.at <zlayer_consensus.client.ClusterClient.at>`."""
+        """Return a client that only asks the member at ``address``. It shares this one's connections."""
         client = super().at(address)
         client._backend = self._backend.with_primitives(client._execute, client._range, client._open_watch)
         client._keys = RemoteKeys(client._cluster)

@@ -32,6 +32,7 @@ from ..._http import (
 )
 from ..._util.addresses import base_url, is_loopback
 from ..._util.clock import monotonic
+from ..._util.functions import with_fields_of
 from ...errors import ConsensusError, PeerUnreachable
 from ...tls import ClientTls, PeerTls
 from .._codec import PROTOCOL_VERSION, SUPPORTED_VERSIONS, decode_response, encode_request
@@ -146,10 +147,11 @@ class HttpNetwork:
         self._endpoints = Endpoints(reactor, connect_timeout, tls, bbr=wan)
         self.traffic = Traffic()
 
+    @with_fields_of(INetwork["call"])
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
-        """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        """Send a ``request`` to ``address``; fires with the reply, or fails after ``timeout`` seconds of silence."""
         if self._stopped:
             return fail(PeerUnreachable(address, "this network was stopped", sent=False))
         try:
@@ -168,7 +170,7 @@ class HttpNetwork:
         return call.result
 
     def transport(self, address: str) -> str:
-        """Return ``http``."""
+        """Return ``http``, for every ``address``."""
         return "http"
 
     def authorizations(self) -> list[bytes]:
@@ -220,7 +222,7 @@ class HttpNetwork:
         return client
 
     def stop(self) -> Deferred[None]:
-        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+        """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed."""
         done: Deferred[None] = Deferred()
         if self._stop_waiters is not None:
             self._stop_waiters.append(done)

@@ -89,6 +89,8 @@ def raft_site(
     :param traffic: counts the bytes of requests and replies.
     :param wan: whether replies are sent with BBR as TCP's congestion control, if the system allows it.
     :param on_disconnect: called with a caller whose last connection has closed, before the node is told.
+    :param reactor: for the timeouts of connections and requests.
+    :raises ConfigError: if ``token_file`` cannot be used.
     """
     root = Resource()
     site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)

@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory
 from zope.interface import implementer
 
+from ..._util.functions import with_fields_of
 from .._interfaces import Envelope, INetwork, Progress, RpcReply, RpcRequest
 from .._stream._client import ClientStream
 from .._stream._pool import MakeStream, StreamPool
@@ -17,6 +18,7 @@ from ._upgrade import ClientUpgrade
 
 
 @implementer(INetwork)
+@with_fields_of(HttpNetwork)
 class StreamNetwork(HttpNetwork):
     """Calls peers over streams: one connection for each kind of traffic to a peer, which carries all its calls.
 
@@ -30,7 +32,7 @@ class StreamNetwork(HttpNetwork):
     member every 20 seconds. Each reply opens the streams for votes, appends and forwarded proposals, or keeps them
     open.
 
-    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`.
+    The ``settings`` are those of :class:`~zlayer_consensus.HttpNetwork`, such as ``tls`` and ``token_file``.
     """
 
     def __init__(self, reactor: Any, **settings: Any) -> None:
@@ -46,18 +48,19 @@ class StreamNetwork(HttpNetwork):
             keep_open=self._wan,
         )
 
+    @with_fields_of(INetwork["call"])
     def call(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
-        """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
+        """Send a ``request`` to ``address``; fires with the reply, or fails after ``timeout`` seconds of silence."""
         return self._pool.call(address, envelope, request, timeout, progress)
 
     def transport(self, address: str) -> str:
-        """Return ``stream`` while streams to the peer are in use, or else ``http``."""
+        """Return ``stream`` while streams to the peer at ``address`` are in use, or else ``http``."""
         return "stream" if self._pool.is_used(address) else super().transport(address)
 
     def stop(self) -> Deferred[None]:
-        """End all calls and close the connections; see :class:`~zlayer_consensus.network.INetwork`."""
+        """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed."""
         self._stopped = True
         self._pool.stop()
         return super().stop()

@@ -48,6 +48,14 @@ class Application(Generic[Request, Response, State]):
     Pass it to :func:`~zlayer_consensus.run` or :func:`~zlayer_consensus.node_service`, or name it as ``application``
     in a node's configuration file. A class that needs none of the other arguments can be passed there itself.
 
+    >>> from zlayer_consensus import Application
+    >>> async def count_starts(node):
+    ...     await node.propose(Counter.add(1))
+    >>> with Cluster(Application(Counter, main=count_starts), size=3) as cluster:
+    ...     cluster.advance(1)
+    ...     cluster.query(Counter.value())
+    3
+
     :param state: a subclass of :class:`~zlayer_consensus.Replicated`. Or, at the lower level, a class or a function
         without arguments that makes an :class:`~zlayer_consensus.storage.IStateMachine`; see
         :doc:`/howto/state-machines`.
@@ -200,6 +208,7 @@ class Application(Generic[Request, Response, State]):
 
         A function replaces the former one, which the new one may call: ``kv.APPLICATION.setup(host)``.
 
+        :param changes: arguments of the constructor.
         :raises TypeError, ValueError: as the constructor does.
         """
         return Application(**self._arguments | changes)

@@ -53,3 +53,4 @@ class SnapshotRestored:
 
 
 Change: TypeAlias = CommandApplied[Request, Response] | TimerFired | SnapshotRestored
+"""Any change of the state that a node reports to its subscribers."""

@@ -59,14 +59,18 @@ class Leadership(Generic[Request, Response]):
     ) -> Deferred[Response]: ...
 
     def propose(self, command: Any, /, *, timeout: float | None = None, frees_space: bool = False) -> Deferred[Any]:
-        """Like :meth:`ConsensusNode.propose`, but append the command only at this node, and only in this term.
+        """Replicate a command, but append it only at this node, and only in this term; fires with its result.
 
         The command is never forwarded, and never waits for a leader. A failure arrives in a later turn of the reactor,
         so a loop that tries again cannot block it.
 
+        :param command: a call such as ``Seats.hold("A1", "anna")``, or a request of a state machine.
+        :param timeout: seconds, a day at most; by default ``proposal_timeout``.
+        :param frees_space: whether the command makes the state smaller, and so is accepted while disks are full.
         :raises NotLeader: this call has done nothing: the term is over, even if this node leads again.
         :raises TransferInProgress: this call has done nothing: leadership is being transferred.
         :raises OutcomeUnknown: the command was appended, and the term or the timeout ended before it was applied.
+        :raises ConsensusError: any other error of :meth:`ConsensusNode.propose`.
         """
         if self._refusal is not None:
             return self._fail_later(Failure(self._refusal.with_traceback(None)))

@@ -55,7 +55,7 @@ class MemLogStore:
         return other
 
     def open(self) -> Deferred[RecoveredState]:
-        """See :meth:`ILogStore.open`."""
+        """Start a new run; fires with the state of the log."""
         if self._opened:
             return fail(self._failure or StorageFailed("open", "memory", "it was opened before"))
         self._opened = True
@@ -73,7 +73,7 @@ class MemLogStore:
         )
 
     def adopt(self, identity: Identity) -> Deferred[None]:
-        """See :meth:`ILogStore.adopt`."""
+        """Take the ids, the origin and the name of ``identity``. Only once, before the first write."""
         refusal = self._refusal("adopt")
         if refusal is not None:
             return fail(refusal)
@@ -84,7 +84,7 @@ class MemLogStore:
         return succeed(None)
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
-        """See :meth:`ILogStore.save_run_ids`."""
+        """Save ``known_run_ids``, the newest run id of each node, by incarnation."""
         refusal = self._refusal("save_run_ids")
         if refusal is not None:
             return fail(refusal)
@@ -92,11 +92,11 @@ class MemLogStore:
         return succeed(None)
 
     def write(self, write: LogWrite) -> Deferred[None]:
-        """See :meth:`ILogStore.write`. The write is complete, but not durable."""
+        """Apply a ``write``. It is complete at once, but not durable."""
         return self._apply(write)
 
     def purge(self, upto: LogId) -> Deferred[None]:
-        """See :meth:`ILogStore.purge`.
+        """Delete the entries up to and including the position ``upto``.
 
         :raises InvariantBroken: if ``upto`` is not a position in the log.
         """
@@ -106,9 +106,10 @@ class MemLogStore:
         return done
 
     def read(self, first: int, last: int, max_bytes: int) -> Deferred[list[Entry]]:
-        """See :meth:`ILogStore.read`.
+        """Fires with the entries from ``first`` to ``last``, up to ``max_bytes``, but at least one.
 
         :raises ValueError: if ``first`` is after the last entry. The store remains usable.
+        :raises LogCompacted: if ``first`` was purged.
         """
         refusal = self._refusal("read")
         if refusal is not None:
@@ -128,12 +129,12 @@ class MemLogStore:
         return succeed(found)
 
     def space(self, keep: int) -> Deferred[DiskSpace]:
-        """See :meth:`ILogStore.space`. Memory counts as unlimited."""
+        """Fires with unlimited space, whatever ``keep`` is."""
         refusal = self._refusal("space")
         return fail(refusal) if refusal is not None else succeed(DiskSpace(1 << 60))
 
     def close(self) -> Deferred[None]:
-        """See :meth:`ILogStore.close`."""
+        """End the use of the store. Idempotent."""
         if self._failure is None:
             self._opened, self._failure = True, StorageFailed("use", "memory", "the store is closed")
         return succeed(None)

@@ -127,7 +127,10 @@ class FileLogStore:
     # ILogStore
 
     def open(self) -> Deferred[RecoveredState]:
-        """See :meth:`ILogStore.open`."""
+        """Lock and recover the log; fires with its state, all of which is durable.
+
+        :raises StorageCorrupt, StorageLocked, WrongIdentity: if the log is damaged, in use, or has a later format.
+        """
         if self._opened or self._closing:
             return fail(StorageFailed("open", self._directory, "it was opened before"))
         self._opened = True
@@ -144,22 +147,25 @@ class FileLogStore:
         return start
 
     def adopt(self, identity: Identity) -> Deferred[None]:
-        """See :meth:`ILogStore.adopt`."""
+        """Take the ids, the origin and the name of ``identity``. Only once, before the first write."""
         return self._run_if_open("adopt", self._writer.adopt, identity).addCallback(self._adopted)
 
     def _adopted(self, identity: Identity) -> None:
         self.identity = identity
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
-        """See :meth:`ILogStore.save_run_ids`."""
+        """Save ``known_run_ids``, the newest run id of each node, by incarnation."""
         return self._run_if_open("save_run_ids", self._writer.save_run_ids, dict(known_run_ids))
 
     def write(self, write: LogWrite) -> Deferred[None]:
-        """See :meth:`ILogStore.write`."""
+        """Start a ``write``; fires when it and all earlier ones are durable.
+
+        :raises StorageFull, StorageFailed: if the reserve is used up, or the disk failed.
+        """
         return self._submit(write)
 
     def purge(self, upto: LogId) -> Deferred[None]:
-        """See :meth:`ILogStore.purge`. Space is freed in whole segments.
+        """Give up the entries up to and including the position ``upto``. Space is freed later, in whole segments.
 
         :raises InvariantBroken: if ``upto`` is not a position in the log.
         """
@@ -170,9 +176,10 @@ class FileLogStore:
         return done
 
     def read(self, first: int, last: int, max_bytes: int) -> Deferred[list[Entry]]:
-        """See :meth:`ILogStore.read`.
+        """Fires with the entries from ``first`` to ``last``, up to ``max_bytes``, but at least one.
 
         :raises ValueError: if ``first`` is after the last durable entry. The store remains usable.
+        :raises LogCompacted: if ``first`` was purged.
         """
         refusal = self._refusal("read")
         if refusal is None and first <= self._purged:
@@ -192,11 +199,11 @@ class FileLogStore:
         return self._writer.needs_purge
 
     def space(self, keep: int) -> Deferred[DiskSpace]:
-        """See :meth:`ILogStore.space`."""
+        """Fires with the free disk space. With less than ``keep`` bytes, the store is ``full``."""
         return self._run_if_open("space", self._writer.space, keep)
 
     def close(self) -> Deferred[None]:
-        """See :meth:`ILogStore.close`."""
+        """Finish pending writes, mark a clean stop, and release the lock and the thread. Idempotent."""
         if self._closed:
             return succeed(None)
         waiter: Deferred[None] = Deferred()

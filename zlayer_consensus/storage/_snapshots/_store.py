@@ -74,7 +74,10 @@ class SnapshotStore:
         """The warning that no space can be reserved is logged only once."""
 
     def open(self) -> Deferred[Manifest | None]:
-        """See :meth:`IStateMachineStore.open`."""
+        """Delete unfinished snapshots, and open the machine; fires with the newest manifest, or None.
+
+        :raises StorageCorrupt: if the newest snapshot's manifest is damaged, or does not fit its files.
+        """
         return uncancelled(self._open())
 
     async def _open(self) -> Manifest | None:
@@ -107,11 +110,14 @@ class SnapshotStore:
         self._machine_is_open = True
 
     def newest(self) -> Manifest | None:
-        """See :meth:`IStateMachineStore.newest`."""
+        """Return the manifest of the newest published snapshot, or None."""
         return self._newest
 
     def reader(self) -> ISnapshotReader:
-        """See :meth:`IStateMachineStore.reader`."""
+        """Return a reader of the newest snapshot.
+
+        :raises LookupError: if there is none.
+        """
         self._check_open()
         if self._newest is None:
             raise LookupError("there is no snapshot")
@@ -129,7 +135,7 @@ class SnapshotStore:
         return Reader(self._executor, parts, manifest, closed)
 
     def writer(self, point: SnapshotPoint) -> ISnapshotWriter:
-        """See :meth:`IStateMachineStore.writer`.
+        """Return a writer for a snapshot of the state as of ``point``.
 
         :raises ValueError: if there is a newer snapshot.
         :raises RuntimeError: if another snapshot is being written.
@@ -147,7 +153,7 @@ class SnapshotStore:
         return self._writer
 
     def receiver(self, manifest: Manifest) -> ISnapshotReceiver:
-        """See :meth:`IStateMachineStore.receiver`. A transfer of another snapshot is aborted.
+        """Return a receiver for the snapshot with this ``manifest``. A transfer of another snapshot is aborted.
 
         :raises ValueError: if there is a newer snapshot, or one with the same index and another term.
         """
@@ -168,7 +174,7 @@ class SnapshotStore:
         return receiver
 
     def close(self) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.close`. Deletes unpublished snapshots."""
+        """Finish pending operations, delete unpublished snapshots, and close the machine. Idempotent."""
         if self._state == "closed":
             return succeed(None)
         opened, self._state = self._state != "new", "closed"
@@ -226,7 +232,7 @@ class SnapshotStore:
         return manifest
 
     def reclaim(self) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.reclaim`."""
+        """Free disk space: delete all snapshots except the newest and those being read."""
         self._check_open()
         return uncancelled(self._prune(1))
 
@@ -236,7 +242,7 @@ class SnapshotStore:
         return self._directory.reserve.size
 
     def reserve_space(self, size: int, keep: int) -> Deferred[None]:
-        """See :meth:`IStateMachineStore.reserve_space`."""
+        """Reserve up to ``size`` bytes for the next snapshot, which uses them once fewer than ``keep`` are free."""
         if not self._reserve:
             return succeed(None)
         self._check_open()

@@ -119,7 +119,7 @@ class LogStoreContract(Base):
         raise SkipTest("NOT TESTED: whether the store syncs each write, and survives a kill or a power failure")
 
     def failing_write(self, store: ILogStore) -> Deferred[None]:
-        """Start a write that fails, to an open and empty store. By default its entry has no bytes to store."""
+        """Start a write that fails, to an open and empty ``store``. By default its entry has no bytes to store."""
         return maybeDeferred(store.write, LogWrite(entries=(Entry(1, 1, EntryKind.COMMAND, cast(bytes, None)),)))
 
     # Helpers

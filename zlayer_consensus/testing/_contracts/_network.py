@@ -252,7 +252,7 @@ class NetworkContract(Base):
         raise NotImplementedError
 
     async def stop_serving(self, address: str) -> None:
-        """Stop a server abruptly, as if its process had died. The suite calls this for every served address."""
+        """Stop the server at ``address`` abruptly, as if its process had died. The suite calls this for each one."""
         raise NotImplementedError
 
     # Helpers

@@ -1,0 +1,193 @@
+"""Each public name has a status, and ``help`` says of each stable callable what a caller has to know."""
+
+import doctest
+import inspect
+import re
+import sys
+from collections.abc import Iterator
+from functools import cache
+from pathlib import Path
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import pytest
+from twisted.internet.defer import Deferred
+from twisted.internet.testing import MemoryReactorClock
+from zope.interface.interface import InterfaceClass, Method
+
+import zlayer_consensus as zc
+from zlayer_consensus import blocking, kv, testing
+from zlayer_consensus._util.functions import with_fields_of
+
+from ._public_names import is_provisional, public_names, statuses
+
+PRIVATE = ":meta private:"
+TIME = re.compile(r"timeout|ttl|^(after|every|probation)$|_interval$")
+"""The names of times that lack a unit. Parameters of the type ``float`` count, too."""
+
+
+class Documented(NamedTuple):
+    text: str
+    parameters: dict[str, str]
+    """Their annotations, by name."""
+    has_result: bool
+
+
+def documented(function: Any, text: str) -> Documented:
+    signature = inspect.signature(function)
+    parameters = {name: str(each.annotation) for name, each in signature.parameters.items()}
+    result = str(signature.return_annotation)
+    has_result = not isinstance(function, type) and not re.fullmatch(r"(\w+\[)?(None|Self)]?|.*_empty'>", result)
+    return Documented(
+        text, {k: v for k, v in parameters.items() if k not in ("self", "cls") and k[0] != "_"}, has_result
+    )
+
+
+def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
+    """Yields a function, or the constructor and the stable methods of a class or an interface."""
+    if inspect.isfunction(value):
+        yield name, documented(value, inspect.getdoc(value) or "")
+    elif isinstance(value, InterfaceClass):
+        for member, method in value.namesAndDescriptions():
+            if isinstance(method, Method):
+                text = inspect.cleandoc(method.__doc__ or "")
+                yield f"{name}.{member}", Documented(text, dict.fromkeys(method.positional, ""), has_result=False)
+    elif isinstance(value, type) and not issubclass(value, Exception):
+        constructor: Any = inspect.getattr_static(value, "__init__")
+        own = inspect.cleandoc(constructor.__doc__ or "") if inspect.isfunction(constructor) else ""
+        if PRIVATE not in own and not hasattr(value, "__members__"):  # nobody calls an enum
+            yield name, documented(value, f"{inspect.getdoc(value)}\n\n{own}")
+        for member, method in inspect.getmembers(value, inspect.isroutine):
+            text = inspect.getdoc(method) or ""
+            is_ours = str(getattr(method, "__module__", "")).startswith(zc.__name__) and PRIVATE not in text
+            if is_ours and not member.startswith(("_", "test_")) and not is_provisional(value, member):
+                yield f"{name}.{member}", documented(method, text)
+
+
+@cache
+def stable_callables() -> dict[str, Documented]:
+    return {
+        label: found
+        for module, names in public_names().items()
+        for name, value in names.items()
+        if not is_provisional(value)
+        for label, found in callables_of(f"{module}.{name}", value)
+    }
+
+
+def said_about(parameter: str, text: str) -> str:
+    """Returns the field that describes a parameter, and the sentences that name it."""
+    prose, *fields = re.split(r"\n(?=:(?:param|ivar|return|raises))", text)
+    described = [each for each in fields if re.match(rf":(param|ivar) [^:]*\b{parameter}\b[^:]*:", each)]
+    sentences = re.split(r"(?<=\.)\s", " ".join([prose, *fields]))
+    return " ".join(described + [each for each in sentences if re.search(rf"``\*{{0,2}}{parameter}[`(=]", each)])
+
+
+def test_each_name_has_one_status_in_all_modules() -> None:
+    found: dict[int, set[str]] = {}
+    for module, names in public_names().items():
+        for name, value in names.items():
+            found.setdefault(id(value), set()).add(statuses()[module][name])
+            assert found[id(value)] in ({"stable"}, {"provisional"}), f"{module}.{name}"
+
+
+def test_listed_members_exist_and_are_provisional() -> None:
+    for module, lines in statuses().items():
+        for name, member in (each.split(".") for each in lines if "." in each):
+            kind = public_names()[module][name]
+            assert hasattr(kind, member) or f"self.{member}:" in inspect.getsource(kind), member
+            assert is_provisional(kind, member), member
+
+
+def test_stable_callables_describe_each_argument() -> None:
+    found = stable_callables().items()
+    assert [
+        f"{label}({name})" for label, each in found for name in each.parameters if not said_about(name, each.text)
+    ] == []
+
+
+def test_stable_callables_give_the_unit_of_each_time() -> None:
+    missing = [
+        f"{label}({name})"
+        for label, each in stable_callables().items()
+        for name, annotation in each.parameters.items()
+        if TIME.search(name) or annotation.startswith(("float", "<class 'float"))
+        if not re.search(r"seconds$|_ms$", name) and "second" not in said_about(name, each.text).lower()
+    ]
+    assert missing == []
+
+
+def test_stable_callables_describe_their_result() -> None:
+    result = re.compile(r"\b(return|fires|yield|iterate)", re.IGNORECASE)
+    assert [
+        label for label, each in stable_callables().items() if each.has_result and not result.search(each.text)
+    ] == []
+
+
+def test_no_stable_callable_begins_by_referring_to_another() -> None:
+    """``help`` and editors follow no link."""
+    reference = re.compile(r"$|See |Like |:meth:|[^.]*; see :meth:")
+    assert [label for label, each in stable_callables().items() if reference.match(each.text)] == []
+
+
+MAIN: dict[str, Any] = {
+    "ConsensusNode": zc.ConsensusNode,
+    "ConsensusNode.propose": zc.ConsensusNode.propose,
+    "ConsensusNode.read_state": zc.ConsensusNode.read_state,
+    "declare_raft_types": zc.declare_raft_types,
+    "Application": zc.Application,
+    "node_service": zc.node_service,
+    "Replicated": zc.Replicated,
+    "blocking.ApplicationClient": blocking.ApplicationClient,
+    "KeyValueClient": kv.KeyValueClient,
+    "Cluster": testing.Cluster,
+}
+
+
+def run_example(value: Any, names: dict[str, Any]) -> None:
+    example = doctest.DocTestParser().get_doctest(inspect.getdoc(value) or "", {}, value.__name__, None, None)
+    example.globs = names
+    report: list[str] = []
+    failed, attempted = doctest.DocTestRunner(verbose=False).run(example, out=report.append, clear_globs=False)
+    assert attempted and not failed, "".join(report)
+
+
+@pytest.mark.parametrize("name", MAIN)
+def test_example_of_a_main_callable_runs(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """An example may use ``Cluster``, and the ``Counter`` from that of ``Replicated``. Its ``main`` is run, too."""
+    module = ModuleType("example")
+    vars(module)["Cluster"] = testing.Cluster
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    monkeypatch.chdir(tmp_path)
+    run_example(zc.Replicated, vars(module))
+    run_example(MAIN[name], vars(module))
+    if main := vars(module).get("main"):
+        reactor, results = MemoryReactorClock(), list[object]()
+        _ = Deferred.fromCoroutine(main(reactor)).addBoth(results.append)
+        reactor.pump([0.01] * 500)
+        assert results == [None]
+
+
+def test_inherited_fields_are_those_that_apply_and_are_missing() -> None:
+    def source(first: int, second: int, third: int) -> None:
+        """Do it.
+
+        :param first: one,
+            on two lines.
+        :param second: two.
+        :param third: three.
+        :raises KeyError: sometimes.
+        """
+
+    @with_fields_of(source)
+    def wrapper(first: int, second: int) -> None:
+        """Have it done.
+
+        :param second: its own.
+        :return: nothing.
+        """
+
+    assert inspect.getdoc(wrapper) == (
+        "Have it done.\n\n:param first: one,\n    on two lines.\n:param second: its own.\n"
+        ":return: nothing.\n:raises KeyError: sometimes."
+    )
