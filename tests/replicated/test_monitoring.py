@@ -22,7 +22,7 @@ from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._backups import BACKUP_FAILED
 from zlayer_consensus.errors import ApplyFailed, MainFailed, MemberUnfit, NodeStopped, SnapshotFailed
-from zlayer_consensus.node import Found
+from zlayer_consensus.node import DetectedProblem
 from zlayer_consensus.replicated._records import SCHEDULE, StoredCall
 
 READ, WRITE, ADMINISTER = ({each: (b"",)} for each in (Right.READ, Right.WRITE, Right.ADMINISTER))
@@ -138,7 +138,7 @@ class MonitoringTests(ServedTestCase):
         self.propose(Ledger.add(1))
         self.patch(self.node.machine, "snapshot", fail)
         self.cluster.error(self.node.snapshot(), SnapshotFailed)
-        self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
+        self.node.serving.add_check(lambda _status: [DetectedProblem(BACKUP_FAILED, "has no new backup: secret")])
         self.assertEqual(self.get("/v1/status", "reader").count(b"secret"), 3)
         for path in ("/v1/status", "/v1/cluster", "/v1/events"):
             self.assertRegex(body := self.get(path, "nobody"), b"background_failed")
@@ -164,7 +164,7 @@ class MonitoringTests(ServedTestCase):
         self.cluster.stop(1)
         self.serve(zc.Application(Ledger, check_command=fail))
         self.cluster.error(self.node.propose(Ledger.add(1)), zc.DomainError)
-        self.node.serving.add_check(lambda _status: [Found(BACKUP_FAILED, "has no new backup: secret")])
+        self.node.serving.add_check(lambda _status: [DetectedProblem(BACKUP_FAILED, "has no new backup: secret")])
         self.cluster.run(2)
         events = self.node._runtime.node.events
         self.patch(self.node.machine, "snapshot", fail)

@@ -17,7 +17,7 @@ from twisted.logger import Logger, LogLevel
 from .._config.tables import BackupConfig
 from .._util.sync import sync_file
 from ..errors import ConsensusError, ExitCode
-from ..node import ConsensusNode, Found, ProblemKind
+from ..node import ConsensusNode, DetectedProblem, ProblemKind
 from ..status import BackupStatus, Status
 from ..storage import BackupDamage, BackupFile, IExecutor, RealFileSystem
 
@@ -92,9 +92,9 @@ class ScheduledBackups:
         self._node.serving.add_check(self._problems)
         self._ended = self._checks.start(_CHECK_SECONDS)
 
-    def _problems(self, _status: Status) -> Iterator[Found]:
+    def _problems(self, _status: Status) -> Iterator[DetectedProblem]:
         if self.problem:
-            yield Found(BACKUP_FAILED, f"has no new backup in {self._config.directory}: {self.problem}")
+            yield DetectedProblem(BACKUP_FAILED, f"has no new backup in {self._config.directory}: {self.problem}")
 
     async def stop(self) -> None:
         """Stop. A backup in progress leaves no file behind, unless its directory is unresponsive."""

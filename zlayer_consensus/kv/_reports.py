@@ -15,7 +15,7 @@ from .._access.rights import ANYBODY, Principal, Right
 from .._http import LimitedSite
 from ..daemon import Host
 from ..errors import ExitCode
-from ..node import Found, ProblemKind
+from ..node import DetectedProblem, ProblemKind
 from ..status import Status
 from ._model import MAX_LEASES
 from ._service import KeyValueService
@@ -93,19 +93,19 @@ class StoreReports:
         yield from _quota(machine, self._quota)
         yield from _watches(self._store)
 
-    def problems(self, machine: KeyValueMachine, status: Status) -> Iterator[Found]:
+    def problems(self, machine: KeyValueMachine, status: Status) -> Iterator[DetectedProblem]:
         """Yield the limits that the store is about to reach, or has reached."""
         size, leases, leads = machine.memory_bytes, machine.leases, status.role == "leader"
         if size >= _NEARLY * self._quota:  # the leader's quota decides, but any member may become the leader
             text = f"has a store of {size:,} bytes, and a quota of {self._quota:,}"
-            yield Found(QUOTA_REACHED if size >= self._quota and leads else QUOTA_NEAR, text)
+            yield DetectedProblem(QUOTA_REACHED if size >= self._quota and leads else QUOTA_NEAR, text)
         if leases >= _NEARLY * MAX_LEASES:
             text = f"has {leases:,} of {MAX_LEASES:,} possible leases{_most(machine.store.leases.by_owner)}"
-            yield Found(LEASES_REACHED if leases >= MAX_LEASES and leads else LEASES_NEAR, text)
+            yield DetectedProblem(LEASES_REACHED if leases >= MAX_LEASES and leads else LEASES_NEAR, text)
         if (site := self._site) is not None:
             free = site.admission.free_slots(RequestKind.WATCH)
             if free < (1 - _NEARLY) * site.limits.slots()[RequestKind.WATCH]:
-                yield Found(MANY_WATCHES, f"serves {site.admission.usage(RequestKind.WATCH)}")
+                yield DetectedProblem(MANY_WATCHES, f"serves {site.admission.usage(RequestKind.WATCH)}")
 
 
 def _most(counts: Counter[str]) -> str:

@@ -25,7 +25,7 @@ __all__ = [
     "Change",
     "CommandApplied",
     "ConsensusNode",
-    "Found",
+    "DetectedProblem",
     "InitialMember",
     "Leadership",
     "ProblemKind",

@@ -13,7 +13,7 @@ from ._application._initial_members import InitialMember as InitialMember
 from ._members._operations import RemoveLearner as RemoveLearner
 from ._members._self_check import until_right as until_right
 from ._node import ConsensusNode as ConsensusNode
-from ._base._problems import Found as Found
+from ._base._problems import DetectedProblem as DetectedProblem
 from ._base._problems import ProblemKind as ProblemKind
 from ._base._problems import BACKGROUND_FAILED as BACKGROUND_FAILED
 from ._execution._replies import describe as describe

@@ -20,7 +20,7 @@ from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKi
 from zlayer_consensus.daemon._api._monitoring._status import find_problems
 from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import ExitCode
-from zlayer_consensus.node import Found, ProblemKind
+from zlayer_consensus.node import DetectedProblem, ProblemKind
 from zlayer_consensus.testing import Cluster
 
 NOTES, Notes = example("notes").notes, example("notes").Notes
@@ -168,7 +168,9 @@ class ReportTests(HostTestCase):
 
     def test_problem_of_the_application_is_in_the_status(self) -> None:
         empty = ProblemKind("no_notes", ExitCode.HARMLESS, LogLevel.info, "", "write one")
-        self.start_with(lambda host: host.add_problems(lambda state, _: [] if state.texts else [Found(empty, "")]))
+        self.start_with(
+            lambda host: host.add_problems(lambda state, _: [] if state.texts else [DetectedProblem(empty, "")])
+        )
         self.assertEqual([each["kind"] for each in self.json("GET", "/v1/status")["problems"]], ["no_notes"])
         self.cluster.propose(Notes.add(b"one"))
         self.cluster.advance(1)
@@ -201,7 +203,9 @@ class ReportTests(HostTestCase):
             host.add_status_field("bad", lambda *_: "\udcff")
             host.add_status_field("good", lambda *_: 1)
             host.add_metrics(lambda _: [GaugeMetricFamily("bad", "\udcff", 1)])
-            host.add_problems(lambda *_: [Found(ProblemKind("bad", ExitCode.HARMLESS, None, nothing, ""), "")])
+            host.add_problems(
+                lambda *_: [DetectedProblem(ProblemKind("bad", ExitCode.HARMLESS, None, nothing, ""), "")]
+            )
 
         nothing: Any = None
         self.start_with(setup)
@@ -212,7 +216,9 @@ class ReportTests(HostTestCase):
         self.assertEqual({each["kind"] for each in status["problems"]}, {"background_failed"})
 
     @staticmethod
-    def without_tracebacks(find: Callable[[zc.Status], Iterator[Found]]) -> Callable[[zc.Status], list[Found]]:
+    def without_tracebacks(
+        find: Callable[[zc.Status], Iterator[DetectedProblem]],
+    ) -> Callable[[zc.Status], list[DetectedProblem]]:
         """``Cluster`` would raise an exception that is logged with its traceback."""
         return lambda status: [each._replace(failure=None) for each in find(status)]
 

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, log_lines
 from zlayer_consensus.errors import ExitCode
-from zlayer_consensus.node._base._problems import Found, ProblemKind
+from zlayer_consensus.node._base._problems import DetectedProblem, ProblemKind
 from zlayer_consensus.status import LoopStatus, PeerStatus, Problem, Status
 
 LEAK = ProblemKind("leak", ExitCode.DISK_FAILED, LogLevel.error, "It gets wet.", "call a plumber")
@@ -24,11 +24,11 @@ class ProblemRegistryTests(NodeTestCase):
         super().setUp()
         self.cluster.run(5.0)
         self.lines = log_lines(self)
-        self.found: list[Found] = []
+        self.found: list[DetectedProblem] = []
         self.leader.serving.add_check(self.check)
         self.node = f"node {self.leader.node_id}"
 
-    def check(self, _status: Status) -> Iterator[Found]:
+    def check(self, _status: Status) -> Iterator[DetectedProblem]:
         yield from self.found
 
     @pytest.mark.slow
@@ -38,7 +38,7 @@ class ProblemRegistryTests(NodeTestCase):
         self.assertEqual([line for line in self.lines if not line.startswith("debug")], [])
 
     def test_problem_is_in_the_status_and_logged_when_it_begins_and_ends(self) -> None:
-        self.found.append(Found(LEAK, "has a\nleak"))
+        self.found.append(DetectedProblem(LEAK, "has a\nleak"))
         expected = Problem("leak", "error", "has a leak", "It gets wet.", "call a plumber", "", 6)
         self.assertEqual(self.leader.metrics().problems, (expected,))
         self.cluster.run(3.0)
@@ -56,7 +56,7 @@ class ProblemRegistryTests(NodeTestCase):
     def test_problem_is_logged_only_if_it_outlasts_its_delay(self) -> None:
         lines = [f"warn {self.node} drips. What to do: wait", f"info {self.node} is dry at the tap"]
         for seconds, expected in ((5.0, []), (15.0, lines)):
-            self.found.append(Found(DRIP, "drips", "the tap"))
+            self.found.append(DetectedProblem(DRIP, "drips", "the tap"))
             self.assertEqual([each.severity for each in self.leader.metrics().problems], ["warning"])
             self.cluster.run(seconds)
             self.found.clear()
@@ -74,7 +74,7 @@ class ProblemRegistryTests(NodeTestCase):
         self.assertEqual([line.split()[0] for line in self.lines], ["error", "critical", "error"])
 
     def test_lasting_error_is_logged_every_ten_minutes_and_lasting_warning_less_often(self) -> None:
-        self.found += [Found(LEAK, "has a leak"), Found(DRIP, "drips")]
+        self.found += [DetectedProblem(LEAK, "has a leak"), DetectedProblem(DRIP, "drips")]
         for _ in range(2):
             self.lines.clear()
             for _ in range(60):

@@ -18,7 +18,7 @@ from ..._config.consensus import ConsensusConfig
 from ..._encoding.raft_types import Request, Response, State
 from ..._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
 from ..._util.functions import check_has_run
-from ...node import Application, ConsensusNode, Found
+from ...node import Application, ConsensusNode, DetectedProblem
 from ...status import Status
 from ._clients._application import ApplicationCalls
 from ._clients._calls import CallHandler
@@ -124,7 +124,7 @@ class Host(Generic[Request, Response, State]):
         self._check(collect)
         self.listener.reports.collectors.append(collect)
 
-    def add_problems(self, find: Callable[[State, Status], Iterable[Found]]) -> None:
+    def add_problems(self, find: Callable[[State, Status], Iterable[DetectedProblem]]) -> None:
         """Add what ``find(state, status)`` yields to the problems in the log, ``status`` and ``doctor``.
 
         It is called for every status, and at least once a second. Every client sees the texts, also one that may not

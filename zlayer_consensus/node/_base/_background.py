@@ -9,7 +9,7 @@ from twisted.internet.task import LoopingCall
 from twisted.python.failure import Failure
 
 from ..._util.functions import check_has_run
-from ._problems import BACKGROUND_FAILED, Found, Problems
+from ._problems import BACKGROUND_FAILED, DetectedProblem, Problems
 
 _SHOWN_SECONDS = 60.0
 """How long a failure is reported for tasks that never report success."""
@@ -51,7 +51,7 @@ class BackgroundTasks:
     def failed(self, name: str, failure: Failure, seconds: float = float("inf")) -> None:
         """Report an exception in a task that will be tried again, for at most ``seconds``."""
         text = f"fails at {name}: {type(failure.value).__name__}: {failure.getErrorMessage()}"
-        self._problems.report(Found(BACKGROUND_FAILED, text, name, failure=failure), seconds)
+        self._problems.report(DetectedProblem(BACKGROUND_FAILED, text, name, failure=failure), seconds)
 
     def failed_once(self, name: str, failure: Failure) -> None:
         """Like :meth:`failed`, for a task that never reports success. The failure is shown for one minute."""
@@ -59,7 +59,7 @@ class BackgroundTasks:
 
     def report(self, name: str, problem: str) -> None:
         """Report a problem of a task that is not an exception."""
-        self._problems.report(Found(BACKGROUND_FAILED, f"fails at {name}: {problem}", name))
+        self._problems.report(DetectedProblem(BACKGROUND_FAILED, f"fails at {name}: {problem}", name))
 
     def forget(self, name: str) -> None:
         """Stop showing the problem of a task, without logging that it works."""

@@ -46,7 +46,7 @@ class ProblemKind:
     ended: str = ""
 
 
-class Found(NamedTuple):
+class DetectedProblem(NamedTuple):
     """An occurrence of a problem. See :class:`~zlayer_consensus.status.Problem` for ``text`` and ``subject``.
 
     :param remedy: replaces that of the kind, if it depends on the circumstances.
@@ -67,7 +67,7 @@ class Found(NamedTuple):
         return Problem(kind.name, severity, one_line(self.text), kind.consequence, remedy, subject, int(kind.exit_code))
 
 
-Check = Callable[[Status], Iterable[Found]]
+Check = Callable[[Status], Iterable[DetectedProblem]]
 """Returns the problems that exist now. It is called for every status, so it must be quick and change nothing."""
 
 # The node's place in its cluster.
@@ -248,16 +248,16 @@ class Problems:
         self._clock = clock
         self._log = log
         self._checks: list[Check] = []
-        self._reported: dict[_Key, tuple[Found, float]] = {}
+        self._reported: dict[_Key, tuple[DetectedProblem, float]] = {}
         """The problems that were reported, each with the time until which it is shown."""
-        self._logged: dict[_Key, tuple[Found, LogLimit]] = {}
+        self._logged: dict[_Key, tuple[DetectedProblem, LogLimit]] = {}
         """The problems that the log follows, each as it was found last."""
 
     def add_check(self, check: Check) -> None:
         """Include the problems that a function finds, from now on."""
         self._checks.append(check)
 
-    def report(self, found: Found, seconds: float = float("inf")) -> None:
+    def report(self, found: DetectedProblem, seconds: float = float("inf")) -> None:
         """Add a problem, or update the one with the same kind and subject.
 
         :param seconds: how long it is shown, if nothing will resolve it.
@@ -267,7 +267,7 @@ class Problems:
 
     def refused(self, kind: ProblemKind, text: str) -> None:
         """Report for a minute that calls were refused with ``Overloaded``."""
-        self.report(Found(kind, text), _REFUSALS_SHOWN)
+        self.report(DetectedProblem(kind, text), _REFUSALS_SHOWN)
 
     def resolve(self, kind: ProblemKind, subject: str = "") -> None:
         """Remove a problem if it was reported, and log that it is over."""
@@ -283,7 +283,7 @@ class Problems:
         """Return whether a problem of this kind is reported."""
         return any(each is kind for each, _subject in self._reported)
 
-    def find(self, status: Status) -> list[Found]:
+    def find(self, status: Status) -> list[DetectedProblem]:
         """Return all problems that the node has now."""
         now = self._clock.seconds()
         for key in [key for key, (_, until) in self._reported.items() if until <= now]:
@@ -299,7 +299,7 @@ class Problems:
         for found in current.values():
             self._log_if_due(found)
 
-    def _log_if_due(self, found: Found) -> None:
+    def _log_if_due(self, found: DetectedProblem) -> None:
         kind, now = found.kind, self._clock.seconds()
         longest = _REPEAT_WARNINGS if kind.exit_code is ExitCode.HARMLESS else _REPEAT_ERRORS
         before, limit = self._logged.get((kind, found.subject)) or (None, LogLimit(now, kind.delay, longest))

@@ -11,7 +11,7 @@ from typing import Final
 from ..._config.consensus import ConsensusConfig
 from ._background import name_of
 from ._lifecycle import Lifecycle
-from ._problems import SLOW_FUNCTION, Found
+from ._problems import SLOW_FUNCTION, DetectedProblem
 
 _SHOWN_SECONDS: Final = 65.0
 """A little longer than the stall that the function has caused is shown."""
@@ -30,7 +30,7 @@ class SlowFunctions:
     def applied(self, function: str, seconds: float, entry: str) -> None:
         """Report a slow call of ``apply`` or ``on_timer``, for the entry that is described."""
         text = f"was blocked for {seconds:.1f} s by {function}, at {entry}"
-        self._report(Found(SLOW_FUNCTION, text, function))
+        self._report(DetectedProblem(SLOW_FUNCTION, text, function))
 
     def read(self, function: Callable[..., object], seconds: float, copying: float) -> None:
         """Report a slow read of the state.
@@ -45,15 +45,15 @@ class SlowFunctions:
         if copying >= 0.1:
             text += f", of which {copying:.1f} s went into copying its result"
         remedy = "read and return only a small part of the state at a time"
-        self._report(Found(SLOW_FUNCTION, text, name, remedy))
+        self._report(DetectedProblem(SLOW_FUNCTION, text, name, remedy))
 
     def blocked(self, function: str, since: float) -> None:
         """Report a function that the watchdog has found, unless its caller has measured it, and knows more."""
         if self._reported_at < since:
             text = f"was blocked for {self._clock.seconds() - since:.1f} s by {function}"
             remedy = "move what blocks into a task, or into a thread with deferToThread; the node's log has the stack"
-            self._problems.report(Found(SLOW_FUNCTION, text, function, remedy), _SHOWN_SECONDS)
+            self._problems.report(DetectedProblem(SLOW_FUNCTION, text, function, remedy), _SHOWN_SECONDS)
 
-    def _report(self, found: Found) -> None:
+    def _report(self, found: DetectedProblem) -> None:
         self._reported_at = self._clock.seconds()
         self._problems.report(found, _SHOWN_SECONDS)

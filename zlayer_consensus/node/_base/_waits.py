@@ -6,7 +6,7 @@ from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import Deferred
 
-from ._problems import BACKGROUND_FAILED, Found, Problems
+from ._problems import BACKGROUND_FAILED, DetectedProblem, Problems
 
 _T = TypeVar("_T")
 CHECK_SECONDS: Final = 5.0
@@ -60,5 +60,5 @@ class Waits:
         for name, seconds in late.items():
             text = f"has been waiting for {name} for more than {seconds:.0f} s"
             remedy = "if that is not just slow, find out why its Deferred does not fire, and restart the node"
-            self._problems.report(Found(BACKGROUND_FAILED, text, f"waiting for {name}", remedy))
+            self._problems.report(DetectedProblem(BACKGROUND_FAILED, text, f"waiting for {name}", remedy))
         self._reported = list(late)

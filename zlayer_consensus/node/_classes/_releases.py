@@ -18,7 +18,7 @@ from ...raft import CANNOT_LEAD, Role
 from ...status import ReleaseStatus, Status
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
-from .._base._problems import Found
+from .._base._problems import DetectedProblem
 from .._execution._method_counts import traceback_of
 from .._execution._processor import OwnRelease
 from .._execution._replies import describe
@@ -233,30 +233,34 @@ class Releases(Part, OwnRelease):
         is_unable = bool(self._own().unfit or self._awaited() or self._state.why_unreadable)
         self._core.hold_time(self._is_migrating or is_deferring or is_unable)
 
-    def _find_problems(self, status: Status) -> Iterator[Found]:
+    def _find_problems(self, status: Status) -> Iterator[DetectedProblem]:
         if (own := status.release) is None:
             return
         if own.unfit:
-            yield Found(UNFIT, f"runs no methods: {own.unfit}")
+            yield DetectedProblem(UNFIT, f"runs no methods: {own.unfit}")
         if own.failure:
             text = f"has the release {own.id}, which has failed: {own.failure}"
             remedy = GO_FORWARD.format(names=", ".join(own.migrated)) if own.migrated else ""
-            yield Found(RELEASE_FAILED, text, own.failed_method, remedy)
+            yield DetectedProblem(RELEASE_FAILED, text, own.failed_method, remedy)
         if own.unusable_fields and self.is_leading:
-            yield Found(FIELDS_UNUSABLE, f"has the leading release, which cannot use {', '.join(own.unusable_fields)}")
+            yield DetectedProblem(
+                FIELDS_UNUSABLE, f"has the leading release, which cannot use {', '.join(own.unusable_fields)}"
+            )
         if own.damage:
-            yield Found(DATABASE_DAMAGED, f"has found its database damaged: {own.damage}")
+            yield DetectedProblem(DATABASE_DAMAGED, f"has found its database damaged: {own.damage}")
         if own.migration_seconds > _SLOW_MIGRATION_SECONDS:
             names = ", ".join(own.pending)
-            yield Found(SLOW_MIGRATION, f"has been running the migrations {names} for {own.migration_seconds:.0f} s")
+            yield DetectedProblem(
+                SLOW_MIGRATION, f"has been running the migrations {names} for {own.migration_seconds:.0f} s"
+            )
         if awaited := self._awaited():
             voters = " or ".join(f"node {each}" for each in awaited)
             text = f"lacks {', '.join(own.lacks)}, which {voters} may have"
             if not own.lacks:
                 text = f"does not run {', '.join(own.non_additive)}, since {voters} may have a better release"
-            yield Found(MIGRATION_AWAITED, f"leads, but {text}")
+            yield DetectedProblem(MIGRATION_AWAITED, f"leads, but {text}")
         if own.unknown_methods and status.ready:
-            yield Found(
+            yield DetectedProblem(
                 METHODS_UNKNOWN, f"has methods that the leading release lacks: {', '.join(own.unknown_methods)}"
             )
 

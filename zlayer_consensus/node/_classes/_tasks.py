@@ -17,7 +17,7 @@ from ...raft import NewEntry, RaftCore
 from ...status import Status, TaskStatus
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
-from .._base._problems import Found
+from .._base._problems import DetectedProblem
 from .._base._workers import Worker
 from .._execution._method_counts import log_dropped_call, traceback_of
 from .._execution._proposal import MAX_FREEING_BYTES
@@ -220,10 +220,12 @@ class Tasks(Part):
             for method, each in (dict.fromkeys(running, TaskStatus()) | counts).items()
         }
 
-    def _find_problems(self, _status: Status) -> Iterator[Found]:
+    def _find_problems(self, _status: Status) -> Iterator[DetectedProblem]:
         for method, since in self._starting_since.items():
             if (seconds := self._clock.seconds() - since) > _LATE_SECONDS:
-                yield Found(TASKS_LATE, f"has been unable to start a task of {method} for {seconds:.0f} s", method)
+                yield DetectedProblem(
+                    TASKS_LATE, f"has been unable to start a task of {method} for {seconds:.0f} s", method
+                )
         hanging: dict[str, list[_Running]] = {}
         for each in self._running.values():
             if self._clock.seconds() > each.started + _HANGS_SECONDS:
@@ -232,6 +234,6 @@ class Tasks(Part):
             text = f"has run {len(tasks)} of the tasks of {method} for more than {_HANGS_SECONDS:g} s"
             stack = [] if tasks[0].worker is None else tasks[0].worker.stack()
             own = [frame for frame in stack if frame.name == method]
-            yield Found(
+            yield DetectedProblem(
                 TASK_HANGS, text + "".join(f", the oldest is at line {each.lineno}" for each in own[-1:]), method
             )

@@ -19,7 +19,7 @@ from ..._util.threads import application_frames
 from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
 from .._base._context import NodeContext
-from .._base._problems import CALLS_FAIL, SLOW_METHOD, Found
+from .._base._problems import CALLS_FAIL, SLOW_METHOD, DetectedProblem
 from ._replies import call_failed, describe
 
 SLOW_SECONDS: Final = 0.5
@@ -155,15 +155,17 @@ class MethodCounts:
         """
         if seconds > SLOW_SECONDS:
             text = f"has run {method} for {seconds:.1f} s" + (progress and f"; {progress}")
-            self._node.lifecycle.problems.report(Found(SLOW_METHOD, text, method), _SLOW_SHOWN_SECONDS)
+            self._node.lifecycle.problems.report(DetectedProblem(SLOW_METHOD, text, method), _SLOW_SHOWN_SECONDS)
 
     def metrics(self) -> dict[str, MethodStatus]:
         """Return a copy of the counts, by method."""
         return {name: structs.replace(counts) for name, counts in self._methods.items()}
 
-    def _find_problems(self, _status: Status) -> Iterator[Found]:
+    def _find_problems(self, _status: Status) -> Iterator[DetectedProblem]:
         for method, at in self._failed_at.items():
             if self._node.clock.seconds() < at + _SHOWN_SECONDS:
                 counts = self._methods[method]
                 often = "once" if counts.failed == 1 else f"{counts.failed} times"
-                yield Found(CALLS_FAIL, f"has seen {method} fail {often}, last with {counts.exception}", method)
+                yield DetectedProblem(
+                    CALLS_FAIL, f"has seen {method} fail {often}, last with {counts.exception}", method
+                )

@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from ...status import Status
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
-from .._base._problems import METHOD_HANGS, Found
+from .._base._problems import METHOD_HANGS, DetectedProblem
 from .._base._workers import Worker
 
 _INTERRUPT_SECONDS: Final = 1.0
@@ -128,11 +128,13 @@ class Runner(Part):
             if deadline <= now:
                 worker.interrupt()
 
-    def _find_problems(self, _status: Status) -> Iterator[Found]:
+    def _find_problems(self, _status: Status) -> Iterator[DetectedProblem]:
         now = self._clock.seconds()
         late = {job.method for job, each in self._abandoned.items() if each.deadline + _INTERRUPT_SECONDS <= now}
         for method in sorted(late):
-            yield Found(METHOD_HANGS, f"still runs a call of {method} that has exceeded method_timeout", method)
+            yield DetectedProblem(
+                METHOD_HANGS, f"still runs a call of {method} that has exceeded method_timeout", method
+            )
 
     def stop(self) -> None:
         """Release the workers, and interrupt what they run. An embedded node must not leave an endless loop behind."""

@@ -8,7 +8,7 @@ from twisted.logger import LogLevel
 
 from ...raft import Member, Membership, PeerAlarm, RaftCore, SteppedDown, default_name, has_quorum, majority
 from .._base._context import NodeContext, Part
-from .._base._problems import NO_QUORUM, Found
+from .._base._problems import NO_QUORUM, DetectedProblem
 from .._members._address_book import AddressBook
 from .._members._peers import Peers
 
@@ -67,7 +67,7 @@ class EventLog(Part):
         seconds = self._clock.seconds() - self._confirmed_at
         since = f"{datetime.fromtimestamp(self._wall_clock() - seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
         text = f"has had no quorum since {since} ({seconds:.0f} s), and refuses writes. {reason}"
-        self._problems.report(Found(NO_QUORUM, text))
+        self._problems.report(DetectedProblem(NO_QUORUM, text))
 
     def commit_problem(self) -> str:
         """Return why entries do not commit at this leader, once they have waited for an election timeout; else ''."""

@@ -39,7 +39,7 @@ from .._base._context import NodeContext, Part
 from .._base._local_member import Outside
 from .._base._log_limit import LogLimit
 from .._base._observers import Observers
-from .._base._problems import RELEASE_DIFFERS, Found
+from .._base._problems import RELEASE_DIFFERS, DetectedProblem
 from .._driver import Driver
 from ._address_book import AddressBook
 
@@ -269,7 +269,7 @@ class Bootstrap(Part):
                     return self._existing(member, reply, members, listed)
                 elif difference := _difference(reply, declaration):
                     text = f"cannot bootstrap the cluster: node {member.node_id} {difference}"
-                    self._problems.report(Found(RELEASE_DIFFERS, text, str(member.node_id)))
+                    self._problems.report(DetectedProblem(RELEASE_DIFFERS, text, str(member.node_id)))
                 else:
                     self._problems.resolve(RELEASE_DIFFERS, str(member.node_id))
                     found[member.node_id] = reply.incarnation

@@ -25,7 +25,7 @@ from ...raft import RaftCore, SnapshotPoint
 from ...storage import MAX_CHUNK_BYTES, ISnapshotWriter, IStateMachineStore
 from .._base._context import NodeContext, Part
 from .._base._lifecycle import end_all
-from .._base._problems import SNAPSHOT_FAILED, Found
+from .._base._problems import SNAPSHOT_FAILED, DetectedProblem
 from .._driver import Driver
 from .._execution._processor import CommandProcessor
 from .._execution._replies import describe
@@ -342,7 +342,9 @@ class SnapshotBuilder(Part):
             self._back_off, remedy = 1, "make room on the disk"
         elif not isinstance(error.__cause__, ConversionError):  # its text is enough
             failure = Failure(error.__cause__)
-        self._problems.report(Found(SNAPSHOT_FAILED, f"has no new snapshot: {error}", remedy=remedy, failure=failure))
+        self._problems.report(
+            DetectedProblem(SNAPSHOT_FAILED, f"has no new snapshot: {error}", remedy=remedy, failure=failure)
+        )
 
     def abandon(self) -> None:
         """Cancel the snapshot under way, unless it is being published already."""

@@ -23,7 +23,7 @@ from ...raft import MAX_INDEX, EntryKind, Membership, NewEntry, RaftCore
 from ...status import DigestStatus
 from ...storage import IStopsIfDiverged
 from .._base._context import NodeContext, Part
-from .._base._problems import STATES_DIFFER, Found
+from .._base._problems import STATES_DIFFER, DetectedProblem
 from .._driver import Driver
 from .._members._peers import Peers
 from ._applied import AppliedState
@@ -334,7 +334,7 @@ class Digests(Part):
         """Report where members differ, or that they do not."""
         if alarm:
             self.alarms += not self._alarm
-            self._problems.report(Found(STATES_DIFFER, f"finds that {alarm}"))
+            self._problems.report(DetectedProblem(STATES_DIFFER, f"finds that {alarm}"))
         else:
             self._problems.resolve(STATES_DIFFER)
         self._alarm = alarm

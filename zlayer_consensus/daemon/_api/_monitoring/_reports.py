@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 
 from ...._access.rights import Principal
 from ...._http import to_json
-from ....node import BACKGROUND_FAILED, ConsensusNode, Found, describe
+from ....node import BACKGROUND_FAILED, ConsensusNode, DetectedProblem, describe
 from ....status import Problem, Status
 
 if TYPE_CHECKING:
@@ -26,9 +26,9 @@ class Reports:
     def __init__(self, node: ConsensusNode) -> None:
         self.fields: dict[str, Callable[[Any, Principal], object]] = {}
         self.collectors: list[Callable[[Any], Iterable[Metric]]] = []
-        self.checks: list[Callable[[Any, Status], Iterable[Found]]] = []
+        self.checks: list[Callable[[Any, Status], Iterable[DetectedProblem]]] = []
         self._node = node
-        self._failures: dict[str, Found] = {}
+        self._failures: dict[str, DetectedProblem] = {}
 
     def status(self, status: Status, principal: Principal) -> dict[str, Any]:
         """Return the application's fields as a client may see them."""
@@ -63,10 +63,10 @@ class Reports:
                 f"collecting the application's metrics (function {number})", status, partial(collect, collector)
             )
 
-    def problems(self, status: Status) -> Iterator[Found]:
+    def problems(self, status: Status) -> Iterator[DetectedProblem]:
         """Yield the problems that the application finds, and the failures of its functions."""
 
-        def find(check: Callable[[Any, Status], Iterable[Found]], state: Any) -> Iterator[Found]:
+        def find(check: Callable[[Any, Status], Iterable[DetectedProblem]], state: Any) -> Iterator[DetectedProblem]:
             for found in check(state, status):
                 msgspec.json.decode(msgspec.json.encode(found.problem()), type=Problem)  # so that only this one fails
                 yield found
@@ -90,7 +90,7 @@ class Reports:
         try:
             self._node.serving.read_now(read)
         except Exception as error:  # an operator needs the rest of the status most when something is wrong
-            self._failures[task] = Found(
+            self._failures[task] = DetectedProblem(
                 BACKGROUND_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure()
             )
             return []

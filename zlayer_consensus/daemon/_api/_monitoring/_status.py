@@ -13,7 +13,7 @@ from twisted.logger import LogLevel
 from ...._access.rights import Principal, Right
 from ...._config.clients import Clients
 from ....errors import ExitCode
-from ....node import ConsensusNode, Found, ProblemKind, without_details
+from ....node import ConsensusNode, DetectedProblem, ProblemKind, without_details
 from ....status import BackupStatus, CertificateStatus, ClientsStatus, CollectorStatus, Status
 from .._web._errors import HIDDEN
 from ._components import Components
@@ -95,22 +95,24 @@ def application_status(components: Components, status: Status, caller: Principal
     return {} if components.reports is None else components.reports.status(status, caller)
 
 
-def find_problems(components: Components, status: Status) -> Iterator[Found]:
+def find_problems(components: Components, status: Status) -> Iterator[DetectedProblem]:
     """Yield the problems of the components. This is a check for the node's registry."""
     if components.reports is not None:
         yield from components.reports.problems(status)
     if components.may_start_empty:
-        yield Found(MAY_START_EMPTY, "would bootstrap a new, empty cluster if the listed members lost their data")
+        yield DetectedProblem(
+            MAY_START_EMPTY, "would bootstrap a new, empty cluster if the listed members lost their data"
+        )
     for listener, tls in components.certificates.items():
         if warning := tls.warning:
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID
             text = f"has a certificate to replace in [tls.{listener}]. {warning}"
-            yield Found(kind, text, listener, kind.remedy.format(name=status.name))
+            yield DetectedProblem(kind, text, listener, kind.remedy.format(name=status.name))
     site, errors = components.site, components.errors
     shortage = site and site.admission.shortage(_OVERLOAD_SECONDS)
     if refusal := shortage or (errors and errors.overload(_OVERLOAD_SECONDS)):
-        yield Found(OVERLOADED, f"has refused a request within the last minute: {refusal}")
+        yield DetectedProblem(OVERLOADED, f"has refused a request within the last minute: {refusal}")
     if site is not None and site.connections > _NEARLY * site.limits.connections:
-        yield Found(
+        yield DetectedProblem(
             MANY_CONNECTIONS, f"has {site.connections} of {site.limits.connections} possible client connections"
         )
