@@ -54,5 +54,5 @@ from .storage import FunctionStateMachine as FunctionStateMachine
 from .storage import IStateMachine as IStateMachine
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
-from ._calls import Calls as Calls
-from ._member_calls import MemberCalls as MemberCalls
+from ._calls.application import Calls as Calls
+from ._calls.members import MemberCalls as MemberCalls

@@ -12,7 +12,7 @@ import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.real_nodes.served_node import served
 from zlayer_consensus._access.rights import ANYBODY
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.errors import CommandTooNew, RequestRefused

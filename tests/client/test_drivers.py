@@ -32,7 +32,7 @@ from tests.client._relay import Relay
 from tests.kits.kv.drivers import DRIVERS, Driven, in_thread
 from tests.kits.system import free_ports
 from zlayer_consensus import aio, blocking
-from zlayer_consensus._callers import sessions
+from zlayer_consensus._calls import sessions
 from zlayer_consensus._http._resolver import Names
 from zlayer_consensus.client import _caller, _members
 from zlayer_consensus.client._drivers import _driver, _names

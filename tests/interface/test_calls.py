@@ -21,7 +21,7 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.system import free_ports, wait_for
 from zlayer_consensus import aio, blocking, client, errors
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.testing import Cluster
 
 TIMEOUT = 60.0

@@ -25,7 +25,7 @@ from tests.kits.cli import CliTestCase
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import free_ports
 from zlayer_consensus import Application, InitialMember, blocking, node_service
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.daemon import check_state

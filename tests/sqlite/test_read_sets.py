@@ -17,7 +17,7 @@ from tests.kits.storage.sqlite import (
     numbered,
     opened,
 )
-from zlayer_consensus._read_sets import EVERYTHING, ReadSet
+from zlayer_consensus._calls.read_sets import EVERYTHING, ReadSet
 
 SCHEMA = """
 CREATE TABLE messages (id INTEGER PRIMARY KEY, room TEXT, author INTEGER);

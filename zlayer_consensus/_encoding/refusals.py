@@ -10,7 +10,7 @@ from uuid import UUID
 
 import msgspec
 
-from .._sizes import bounded_str, size_of
+from .._value_sizes import bounded_str, size_of
 from ..errors import ConversionError, DomainError
 from .annotations import hints_of_fields
 from .calls import MAX_RESPONSE_BYTES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._bridge.client import BaseApplicationClient
+from .._adapters.client import BaseApplicationClient
 from .._encoding.raft_types import Request, Response
 from ._calls import Calls
 from ._cluster import ClusterMethods

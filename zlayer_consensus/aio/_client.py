@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from .. import kv
-from .._bridge.process import this_process
-from .._bridge.store import BaseClient, BaseLocalClient
+from .._adapters.process import this_process
+from .._adapters.store import BaseClient, BaseLocalClient
 from ..kv import Keys, RemoteKeys
 from ._cluster import ClusterMethods, async_call, async_generator
 
 if TYPE_CHECKING:
-    from .._bridge.reactor import PrivateReactor
+    from .._adapters.reactor import PrivateReactor
     from ._coordination import Election, Lease, Lock, WatchStream
 
 

@@ -11,8 +11,8 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
 from .. import kv
-from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._bridge.methods import Proxy, async_iterator, async_method, bind
+from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._adapters.methods import Proxy, async_iterator, async_method, bind
 from .._util.functions import with_fields_of
 from ..errors import ConsensusError, LockLost
 

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
 
 from .. import node as twisted
-from .._bridge.methods import Attribute, Proxy, async_method, bind
-from .._bridge.node import BaseChanges, BaseNode, Report
+from .._adapters.methods import Attribute, Proxy, async_method, bind
+from .._adapters.node import BaseChanges, BaseNode, Report
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from .._util.functions import checked_consumer, with_fields_of
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast, overload
 
-from .._callers.iterators import BlockingResults
+from .._calls.iterators import BlockingResults
 from .._encoding.raft_types import Command, Query, Request, Response
 
 if TYPE_CHECKING:

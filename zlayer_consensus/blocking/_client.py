@@ -6,14 +6,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from .. import kv
-from .._bridge.process import this_process
-from .._bridge.store import BaseClient, BaseLocalClient
+from .._adapters.process import this_process
+from .._adapters.store import BaseClient, BaseLocalClient
 from ..client import run_blocking
 from ..kv import Keys, RemoteKeys
 from ._cluster import ClusterMethods, blocking_call, blocking_generator
 
 if TYPE_CHECKING:
-    from .._bridge.reactor import PrivateReactor
+    from .._adapters.reactor import PrivateReactor
     from ._coordination import Election, Lease, Lock, WatchStream
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-from .._bridge.client import PerProcess
-from .._callers.iterators import raises_if_resumed
+from .._adapters.client import PerProcess
+from .._calls.iterators import raises_if_resumed
 from .._util.functions import named_like
 from ..client import BlockingDriver, ClusterCalls, run_blocking
 from ._member_calls import MemberCalls

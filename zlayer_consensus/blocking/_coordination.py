@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Self
 
 from .. import kv
-from .._bridge.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._bridge.methods import bind, blocking_iterator, blocking_method
+from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._adapters.methods import bind, blocking_iterator, blocking_method
 from .._util.functions import with_fields_of
 from ..errors import ConsensusError
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from .._member_calls import MemberCalls as _Declared
+from .._calls.members import MemberCalls as _Declared
 from .._util.functions import named_like
 
 _P = ParamSpec("_P")

@@ -8,9 +8,9 @@ from inspect import iscoroutinefunction
 from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
 
 from .. import node as twisted
-from .._bridge.methods import Proxy, bind, blocking_method
-from .._bridge.node import BaseChanges, BaseNode, Report
-from .._bridge.reactor import PrivateReactor
+from .._adapters.methods import Proxy, bind, blocking_method
+from .._adapters.node import BaseChanges, BaseNode, Report
+from .._adapters.reactor import PrivateReactor
 from .._encoding.raft_types import Command, Query, Request, Response, State
 from .._util.functions import check_has_run, checked_consumer, with_fields_of
 from ..node import BackupReader, Change, ConsensusNode, ProposeOptions

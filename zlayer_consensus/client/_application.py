@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._calls import Calls
+from .._calls.application import Calls
 from .._encoding.raft_types import Request, Response
 from .._util.functions import with_fields_of
 from ._application_calls import ApplicationCalls, described

@@ -6,9 +6,9 @@ import math
 from collections.abc import Awaitable
 from typing import Any, TypeVar, cast
 
-from .._callers.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
+from .._calls.read_sets import LiveResult
+from .._calls.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
 from .._encoding.raft_types import Description, Query, RaftTypes, description_of
-from .._read_sets import LiveResult
 from ..errors import DeadlineExceeded, DomainError, RequestRefused, ResultUnavailable, for_python
 from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls

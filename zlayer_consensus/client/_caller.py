@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from .._callers.waiting import Slots
+from .._calls.waiting import Slots
 from ..errors import ClientClosed, PeerUnreachable
 from ._drivers._driver import Driver, Exchange, Request
 from ._drivers._responses import Response

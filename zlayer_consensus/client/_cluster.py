@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from .._member_calls import MemberCalls
+from .._calls.members import MemberCalls
 from .._util.clock import monotonic
 from ..status import LogPosition
 from ._cluster_calls import ClusterCalls

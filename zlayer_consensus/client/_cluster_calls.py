@@ -9,10 +9,10 @@ from copy import copy
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
-from .._callers import waiting
-from .._callers.retries import is_temporary, retry_delays
-from .._callers.timeouts import check_timeout
-from .._member_calls import check_member, check_role
+from .._calls import waiting
+from .._calls.members import check_member, check_role
+from .._calls.retries import is_temporary, retry_delays
+from .._calls.timeouts import check_timeout
 from .._util.functions import checked_consumer
 from ..errors import ConsensusError, DeadlineExceeded
 from ..status import ClusterStatus, LogPosition, MembershipStatus, Status

@@ -15,9 +15,10 @@ from secrets import randbits
 from typing import Final, NamedTuple
 from weakref import WeakValueDictionary
 
-from .._callers.retries import is_temporary
-from .._callers.timeouts import WAITING_FOR_RESULT
-from .._callers.waiting import Event, Slots, reply_margin, wait
+from .._calls.read_sets import LiveResult
+from .._calls.retries import is_temporary
+from .._calls.timeouts import WAITING_FOR_RESULT
+from .._calls.waiting import Event, Slots, reply_margin, wait
 from .._encoding.calls import OTHER_RELEASE, RESULT, WAIT_SECONDS, Reply
 from .._encoding.live_queries import (
     MAX_CHANGES,
@@ -28,7 +29,6 @@ from .._encoding.live_queries import (
     decode_results,
     encode_changes,
 )
-from .._read_sets import LiveResult
 from ..errors import ClientClosed, ConsensusError, DeadlineExceeded, InternalError, RequestRefused
 from ._calls import Calls
 from ._drivers._driver import Loop

@@ -12,8 +12,8 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from .._callers.retries import RETRY_STATUSES, SILENCE_TIMEOUT, retry_delays
-from .._callers.waiting import Event, reply_margin, wait
+from .._calls.retries import RETRY_STATUSES, SILENCE_TIMEOUT, retry_delays
+from .._calls.waiting import Event, reply_margin, wait
 from .._encoding.calls import CallKind
 from ..errors import (
     ClientClosed,

@@ -11,8 +11,8 @@ from typing import Any, Literal, Self, cast
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from .._callers.timeouts import check_timeout
-from .._member_calls import MemberCalls, check_member, check_role
+from .._calls.members import MemberCalls, check_member, check_role
+from .._calls.timeouts import check_timeout
 from .._util.functions import checked_consumer, with_fields_of
 from ..errors import (
     DeadlineExceeded,

@@ -9,10 +9,10 @@ from typing import Any
 
 from twisted.internet.defer import Deferred, fail
 
-from .._callers.iterators import snapshot_of
-from .._callers.timeouts import check_timeout
+from .._calls.iterators import snapshot_of
+from .._calls.read_sets import LiveResult, ReadSet
+from .._calls.timeouts import check_timeout
 from .._encoding.raft_types import Query
-from .._read_sets import LiveResult, ReadSet
 from ..errors import ConsensusError, DomainError
 from ..raft import Role
 from ._execution._queries import QueryCall

@@ -7,8 +7,8 @@ from typing import Any, Protocol, TypeVar, Unpack
 
 from twisted.internet.defer import Deferred, fail
 
+from .._calls.read_sets import LiveResult
 from .._encoding.raft_types import Query
-from .._read_sets import LiveResult
 from ..errors import (
     ConsensusError,
     DeadlineExceeded,

@@ -9,7 +9,7 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
-from .._callers.timeouts import check_timeout
+from .._calls.timeouts import check_timeout
 from ..errors import ConsensusError, DeadlineExceeded, MemberUnfit
 from ..status import Status
 from ._base._observers import Observers

@@ -18,7 +18,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from .._read_sets import EVERYTHING, ReadSet
+from .._calls.read_sets import EVERYTHING, ReadSet
 from ..errors import NodeStopped, StorageFailed
 from ..node import IEvaluatingMachine, ThreadedQuery
 from ..replicated import ClassMachine, Definition, RecordChange, Records, Workspace

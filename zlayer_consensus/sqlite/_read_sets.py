@@ -9,7 +9,7 @@ from typing import Final
 import apsw
 from twisted.internet.defer import Deferred
 
-from .._read_sets import ANY_WRITE, EVERYTHING, MAX_WRITTEN, ReadSet
+from .._calls.read_sets import ANY_WRITE, EVERYTHING, MAX_WRITTEN, ReadSet
 from ..replicated import RecordChange
 from ._connections import Handle, Reader
 from ._database import Database, Parameters, Rows

@@ -17,7 +17,7 @@ from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
 from .. import aio, blocking
-from .._callers.waiting import Event, wait
+from .._calls.waiting import Event, wait
 from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite

@@ -25,7 +25,7 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.storage.log_store import entry
 from tests.kits.system import TWISTD
 from tests.kits.web.site import SiteTestCase
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.kv import KeyValueClient

@@ -13,7 +13,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from zlayer_consensus import aio, blocking, kv
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 
 DRIVERS: Final = ("twisted", "blocking", "asyncio")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.kits.system import free_ports
 from zlayer_consensus import Application, InitialMember, node_service
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 
 
 @contextmanager

@@ -14,7 +14,7 @@ import zlayer_consensus as zc
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.live_queries import Follower
-from zlayer_consensus._read_sets import ANY_WRITE, LiveResult, ReadSet
+from zlayer_consensus._calls.read_sets import ANY_WRITE, LiveResult, ReadSet
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 

@@ -17,7 +17,7 @@ import pytest
 from pydantic import BaseModel
 
 import zlayer_consensus as zc
-from zlayer_consensus._read_sets import ReadSet
+from zlayer_consensus._calls.read_sets import ReadSet
 from zlayer_consensus.replicated import _index
 from zlayer_consensus.sqlite import ReplicatedDatabase
 

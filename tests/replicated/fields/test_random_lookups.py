@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from zlayer_consensus._read_sets import EVERYTHING, ReadSet
+from zlayer_consensus._calls.read_sets import EVERYTHING, ReadSet
 from zlayer_consensus._util import ordered_map
 from zlayer_consensus.replicated._fields import _changes, _machine
 

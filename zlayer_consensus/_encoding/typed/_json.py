@@ -15,7 +15,7 @@ from uuid import UUID
 
 import msgspec
 
-from ..._sizes import size_of
+from ..._value_sizes import size_of
 from ..json import EXACT_NUMBERS, WrittenFloat
 from ..models import input_name, validated
 from ..plain import CONTAINERS, MAPPINGS, Problem, StandIn, Walk, check_number, make_container, real, shown

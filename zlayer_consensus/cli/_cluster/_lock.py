@@ -21,8 +21,8 @@ from twisted.internet.task import LoopingCall, deferLater
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from ..._callers.retries import is_temporary
-from ..._callers.timeouts import MAX_TIMEOUT
+from ..._calls.retries import is_temporary
+from ..._calls.timeouts import MAX_TIMEOUT
 from ...errors import ConsensusError, DeadlineExceeded, ExitCode, LockLost
 from ...kv import MAX_TTL, MIN_TTL, KeyValueClient, Lock
 from .._exit import CommandFailed

@@ -20,7 +20,7 @@ from twisted.logger import ILogObserver, LogEvent, LogLevel, formatEvent, global
 from twisted.python.failure import Failure
 from zope.interface import provider
 
-from ..._callers.timeouts import MAX_TIMEOUT
+from ..._calls.timeouts import MAX_TIMEOUT
 from ..._util.clock import install_monotonic_clock
 from ...client import DEFAULT_ENDPOINTS, ClusterClient, JsonClient, Settings, find_settings
 from ...errors import (

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, TypeAlias
 
-from ..._callers.waiting import Event
+from ..._calls.waiting import Event
 
 Address: TypeAlias = tuple[int, tuple[Any, ...]]
 """A family, and a socket address without a port."""

@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
-from ..._callers.waiting import Event, Waiter, wait
+from ..._calls.waiting import Event, Waiter, wait
 from ..._util.descriptors import identity_of
 from ..._util.monotonic import monotonic_source
 from ...errors import ClientClosed

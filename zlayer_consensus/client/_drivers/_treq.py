@@ -18,8 +18,8 @@ from twisted.web.client import Agent, ResponseDone
 from twisted.web.http_headers import Headers
 from twisted.web.iweb import IAgent, IResponse
 
-from ..._callers.local_retries import ClockTiming
-from ..._callers.waiting import Event
+from ..._calls.local_retries import ClockTiming
+from ..._calls.waiting import Event
 from ..._http import NO_COOKIES, BytesProducer, Endpoints, ReadyUrl, cause_of, make_client, make_pool, reason_of
 from ...errors import ClientClosed
 from ...tls import refuses_certificate

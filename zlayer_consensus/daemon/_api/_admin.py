@@ -11,6 +11,7 @@ from twisted.web.iweb import IRequest
 
 from ..._access.admission import RequestKind
 from ..._access.rights import Right
+from ..._calls.members import is_member
 from ..._config.clients import Clients
 from ..._http import (
     ADMINISTER,
@@ -24,7 +25,6 @@ from ..._http import (
     read_json,
     reply_json,
 )
-from ..._member_calls import is_member
 from ..._util.addresses import address_rule, name_rule
 from ...errors import TargetMismatch
 from ...node import ConsensusNode

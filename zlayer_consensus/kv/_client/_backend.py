@@ -13,9 +13,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from ..._callers.local_retries import ClockTiming
-from ..._callers.retries import is_temporary, retry_delays
-from ..._callers.waiting import Slots
+from ..._calls.local_retries import ClockTiming
+from ..._calls.retries import is_temporary, retry_delays
+from ..._calls.waiting import Slots
 from ...client import EndSignal
 from ...errors import ClientClosed, ConsensusError, DomainError
 from .._model import Changes, DeleteResult, Revoke, Watch

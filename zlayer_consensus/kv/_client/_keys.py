@@ -9,8 +9,8 @@ from typing import Annotated, Any, Final, cast
 import attrs
 import msgspec
 
-from ..._callers.iterators import raises_if_resumed
-from ..._callers.timeouts import check_timeout
+from ..._calls.iterators import raises_if_resumed
+from ..._calls.timeouts import check_timeout
 from ...client import JSON, CallResponse, Calls, ClusterCalls, Request, Retry, json_as
 from ...errors import DomainError
 from .._commands import APPLICATION_NAME, encode, encode_query, load_result

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, succeed
 from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
-from ..._callers.retries import SILENCE_TIMEOUT, retry_delays
+from ..._calls.retries import SILENCE_TIMEOUT, retry_delays
 from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
 from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult

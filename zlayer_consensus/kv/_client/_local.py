@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from twisted.internet.defer import Deferred
 
 from ..._access.rights import ANYBODY
-from ..._callers.local_retries import ClockTiming, retry
-from ..._callers.retries import retry_delays
-from ..._callers.waiting import Slots, reply_margin
+from ..._calls.local_retries import ClockTiming, retry
+from ..._calls.retries import retry_delays
+from ..._calls.waiting import Slots, reply_margin
 from ...client import EndSignal
 from ...errors import ClientClosed, OutcomeUnknown, Overloaded
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch

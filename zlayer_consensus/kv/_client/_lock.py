@@ -15,8 +15,8 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from ..._callers.iterators import raises_if_resumed
-from ..._callers.timeouts import check_timeout
+from ..._calls.iterators import raises_if_resumed
+from ..._calls.timeouts import check_timeout
 from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.iweb import IAgent
 
-from ..._callers.retries import SILENCE_TIMEOUT
+from ..._calls.retries import SILENCE_TIMEOUT
 from ..._util.functions import with_fields_of
 from ...client import ClusterClient, Request, Retry, deferred_method
 from .._model import Command, Range, RangeResult, Result, Watch

@@ -10,8 +10,8 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..._callers.iterators import raises_if_resumed
-from ..._callers.timeouts import check_timeout
+from ..._calls.iterators import raises_if_resumed
+from ..._calls.timeouts import check_timeout
 from ...client import EndSignal
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch

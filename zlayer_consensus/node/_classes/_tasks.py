@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 from ..._access.admission import RefusalLog
-from ..._callers.retries import retry_delays
+from ..._calls.retries import retry_delays
 from ...errors import CallFailed, ConsensusError, DomainError
 from ...raft import NewEntry, RaftCore
 from ...status import Status, TaskStatus

@@ -13,9 +13,9 @@ from twisted.logger import Logger
 
 from ..._access.admission import RefusalLog
 from ..._encoding.method_calls import call_text
-from ..._sizes import can_be_shown
 from ..._util.text import safe_text
 from ..._util.threads import application_frames
+from ..._value_sizes import can_be_shown
 from ...errors import CallFailed, DomainError
 from ...status import MethodStatus, Status
 from .._base._context import NodeContext

@@ -7,8 +7,8 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
+from ..._calls.read_sets import ReadSet
 from ..._encoding.raft_types import Query, RaftTypes
-from ..._read_sets import ReadSet
 from ...errors import DeadlineExceeded
 
 

@@ -11,7 +11,7 @@ from typing import Any
 
 from ..._encoding.refusals import REFUSAL, parts_of
 from ..._encoding.typed import Codec
-from ..._sizes import bounded_str
+from ..._value_sizes import bounded_str
 from ...errors import (
     CallFailed,
     ConsensusError,

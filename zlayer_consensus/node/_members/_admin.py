@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred, DeferredLock
 from twisted.python.failure import Failure
 
-from ..._callers.timeouts import check_timeout
+from ..._calls.timeouts import check_timeout
 from ..._util.addresses import is_loopback
 from ...errors import (
     ConsensusError,

@@ -13,7 +13,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredLock, succe
 from twisted.python.failure import Failure
 
 from ..._access.admission import RefusalLog
-from ..._read_sets import ANY_WRITE, EVERYTHING, LiveResult, ReadSet
+from ..._calls.read_sets import ANY_WRITE, EVERYTHING, LiveResult, ReadSet
 from ...errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part

@@ -18,7 +18,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ..._callers.waiting import reply_margin
+from ..._calls.waiting import reply_margin
 from ..._encoding import cbor
 from ..._encoding.typed import Codec
 from ...errors import (

@@ -11,7 +11,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ..._callers.retries import SILENCE_TIMEOUT, is_temporary, retry_delays
+from ..._calls.retries import SILENCE_TIMEOUT, is_temporary, retry_delays
 from ..._encoding.typed import Codec
 from ...errors import (
     CommandRefused,

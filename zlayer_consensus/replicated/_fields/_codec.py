@@ -32,7 +32,7 @@ from ..._encoding.typed import (
     wrong_type,
 )
 from ..._encoding.typed.compare import compare
-from ..._sizes import size_of
+from ..._value_sizes import size_of
 from ...errors import ConversionError
 from ...node import MAX_ENTRY_BYTES, ChangesTooLarge
 from ._changes import key_text

@@ -12,9 +12,9 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
+from ..._calls.read_sets import ReadSet
 from ..._encoding import cbor
 from ..._encoding.typed import field_names
-from ..._read_sets import ReadSet
 from ..._util.threads import Interrupted
 from ...errors import ConversionError
 from ...node import IEvaluatingMachine, PausingQuery

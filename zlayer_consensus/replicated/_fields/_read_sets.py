@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from ..._read_sets import EVERYTHING, MAX_WRITTEN, ReadSet
+from ..._calls.read_sets import EVERYTHING, MAX_WRITTEN, ReadSet
 from .._index import Entry, Lookup
 from ._store import DELETE, DROP, PUT, SHAPE, TABLE, Change, Store, Table, to_key
 

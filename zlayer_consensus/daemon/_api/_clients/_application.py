@@ -12,17 +12,17 @@ from twisted.python.failure import Failure
 
 from ...._access.admission import RefusalLog
 from ...._access.rights import ANYBODY, Principal, Right
-from ...._callers.timeouts import MAX_TIMEOUT
+from ...._calls.read_sets import LiveResult
+from ...._calls.timeouts import MAX_TIMEOUT
 from ...._encoding import cbor
 from ...._encoding.method_calls import method_in
 from ...._encoding.plain import check_numbers
 from ...._encoding.raft_types import EncodedCommand
 from ...._encoding.refusals import parts_of
 from ...._encoding.typed import BytesCodec
-from ...._read_sets import LiveResult
-from ...._sizes import size_of
 from ...._util.functions import check_has_run
 from ...._util.own_context import OwnContext
+from ...._value_sizes import size_of
 from ....errors import CommandRefused, ConversionError, DomainError, RequestRefused, UnknownCall
 from ....node import Application, Applied, ConsensusNode, ConversionStep, describe
 

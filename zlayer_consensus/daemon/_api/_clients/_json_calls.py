@@ -11,12 +11,12 @@ from typing import Any, Final, TypeAlias
 import msgspec
 
 from ...._access.rights import Principal, Right
+from ...._calls.read_sets import LiveResult
 from ...._encoding.calls import MAX_REPLY_BYTES
 from ...._encoding.json import EXACT_NUMBERS
 from ...._encoding.raft_types import RaftTypes, of_other_release
 from ...._encoding.typed import Codec, TypedCodec, has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
-from ...._read_sets import LiveResult
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
 from ....node import Applied, ConsensusNode, ConversionStep, describe
 from ._application import FEW_VALUES, ApplicationCalls, Reserve, has_many_values, need

@@ -18,10 +18,10 @@ from twisted.python.failure import Failure
 
 from ...._access.admission import Admission, RequestKind, in_turns
 from ...._access.rights import Principal, Right
+from ...._calls.read_sets import LiveResult
 from ...._encoding.calls import MAX_REPLY_BYTES, OTHER_RELEASE, RELEASE_HEADER, RESULT, WAIT_SECONDS
 from ...._encoding.live_queries import RANDOM_NUMBERS, Wait, WaitReply, decode_changes, encode_results
 from ...._http import HttpRequest
-from ...._read_sets import LiveResult
 from ....errors import ConversionError, MemberUnfit, NodeStopped, NotLeader, Overloaded, RequestRefused
 from ....node import ConsensusNode
 from ._application import ApplicationCalls, need

@@ -1,7 +1,9 @@
-"""What the callers of a cluster share, whether they are clients or nodes: sessions, retries and timeouts.
+"""The calls that all nodes and clients have, and what their implementations share.
 
+- ``application``, ``members``: the signatures and promises of the calls for the application, and for the members.
 - ``sessions``: numbers the writes, so that none is applied twice.
 - ``retries``, ``local_retries``: which errors are worth another attempt, and the attempts at a node in this process.
 - ``timeouts``, ``waiting``: the timeouts of callers, and waiting with any driver.
 - ``iterators``: the results of a live query, and generators that do not end in silence.
+- ``read_sets``: what a live query has read.
 """

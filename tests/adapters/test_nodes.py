@@ -26,7 +26,7 @@ from tests.kits.kv.drivers import in_thread
 from tests.kits.real_nodes.deployment import wait_for
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import aio, blocking, errors, kv
-from zlayer_consensus._bridge import node as bridge
+from zlayer_consensus._adapters import node as adapter
 from zlayer_consensus.errors import (
     AddressInUse,
     ApplyFailed,
@@ -216,7 +216,7 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     node: blocking.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """When the buffer of changes overflows, ``SnapshotRestored`` tells the subscriber that it has missed some."""
-    monkeypatch.setattr(bridge, "_MAX_CHANGES", 2)
+    monkeypatch.setattr(adapter, "_MAX_CHANGES", 2)
     changes = node.changes()
     with pytest.raises(zc.DomainError):
         node.propose("refuse")
@@ -235,7 +235,7 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
 
 def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[object] = []
-    monkeypatch.setattr(bridge, "deepcopy", copied.append)
+    monkeypatch.setattr(adapter, "deepcopy", copied.append)
     node.changes()
     node.propose("a")
     assert copied == []

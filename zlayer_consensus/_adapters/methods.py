@@ -7,7 +7,7 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Concatenate, Generic, Never, ParamSpec, Self, TypeVar
 
-from .._callers.iterators import raises_if_resumed
+from .._calls.iterators import raises_if_resumed
 from .._util.functions import named_like
 from .reactor import PrivateReactor
 

@@ -9,7 +9,7 @@ from typing import assert_type
 import pytest
 
 from zlayer_consensus import aio, blocking, kv
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.errors import LockLost
 
 

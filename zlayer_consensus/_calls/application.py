@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from twisted.internet.defer import Deferred
 
-from ._callers.iterators import AsyncResults
-from ._encoding.raft_types import Command, Query, Request, Response
+from .._encoding.raft_types import Command, Query, Request, Response
+from .iterators import AsyncResults
 
 if TYPE_CHECKING:
-    from .status import Status
+    from ..status import Status
 
 _T = TypeVar("_T")
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal
 
-from ._util.addresses import MEMBER_NAME, name_rule
+from .._util.addresses import MEMBER_NAME, name_rule
 
 if TYPE_CHECKING:  # the clients without Twisted take their signatures from this module
     from twisted.internet.defer import Deferred
 
-    from .status import LogPosition, MembershipStatus
+    from ..status import LogPosition, MembershipStatus
 
 
 class MemberCalls:

@@ -152,7 +152,7 @@ def test_lock_works_after_all_descriptors_were_closed_and_a_later_one_writes_to_
     address: str, client: blocking.KeyValueClient, tmp_path: Path, turns: int
 ) -> None:
     program = f"""
-        from zlayer_consensus._bridge.reactor import private_reactor
+        from zlayer_consensus._adapters.reactor import private_reactor
 
         reactor, paused, resumed = private_reactor(), threading.Semaphore(0), threading.Semaphore(0)
 
@@ -203,7 +203,7 @@ def test_forked_child_keeps_client_settings_read_from_the_environment(address: s
 def test_forked_child_closes_a_socket_that_the_parent_is_about_to_connect(address: str) -> None:
     program = """
         from twisted.internet.protocol import ClientFactory
-        from zlayer_consensus._bridge.reactor import private_reactor
+        from zlayer_consensus._adapters.reactor import private_reactor
 
         handle = private_reactor().connectTCP("127.0.0.1", 1, ClientFactory()).transport.socket
         if not os.fork():

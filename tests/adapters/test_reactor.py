@@ -12,7 +12,7 @@ from twisted.logger import Logger
 from twisted.python import threadable
 from twisted.python.failure import Failure
 
-from zlayer_consensus._bridge.reactor import private_reactor
+from zlayer_consensus._adapters.reactor import private_reactor
 
 
 class PrivateReactorCallTests(TestCase):
