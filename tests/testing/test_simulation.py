@@ -53,12 +53,12 @@ for seed in map(int, sys.argv[1:]):
 
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
-    def test_leader_may_step_down_for_replies_that_were_lost_just_before_the_calm_phase(self) -> None:
+    def test_leader_may_step_down_for_replies_that_were_lost_just_before_the_convergence_phase(self) -> None:
         lines: list[Line] = []
         outcome = run_plan(Plan.draw(8860385), trace=lines.append)
         self.assertEqual(outcome.verdict, "passed", outcome)
-        calm_phase = "\n".join(map(str, lines)).partition("calm for nodes")[2]
-        self.assertIn("a majority of the voters does not respond", calm_phase, "the test needs another seed")
+        convergence_phase = "\n".join(map(str, lines)).partition("convergence for nodes")[2]
+        self.assertIn("a majority of the voters does not respond", convergence_phase, "the test needs another seed")
 
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
         """Seven short runs are a quick check of the simulator; ``make simulate`` runs many more."""

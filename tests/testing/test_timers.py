@@ -58,7 +58,7 @@ class TimerTests(SynchronousTestCase):
         for machine, seeds in ((Alarms, (1, 4, 5)), (Repeating, (4,))):
             outcomes = [run_seed(seed, simulated(machine)) for seed in seeds]
             self.assertEqual([str(each) for each in outcomes if each.failed], [])
-            self.assertTrue(any({"timer fired", "calm: a timer"} <= each.counts.keys() for each in outcomes))
+            self.assertTrue(any({"timer fired", "convergence: a timer"} <= each.counts.keys() for each in outcomes))
 
     def test_timer_that_on_timer_never_removes_is_a_liveness_failure(self) -> None:
         outcome = self.first_failure(NeverClearing)

@@ -19,8 +19,8 @@ from ._execution._method_counts import MethodCounts
 from ._execution._proposal import Proposal
 from ._state._applied import AppliedState
 from ._state._digests import Digests
+from ._state._disk_space import DiskSpaceMonitor
 from ._state._pauses import ApplyPauses
-from ._state._space import Space
 from ._writes._appended import AppendedProposals
 
 
@@ -32,7 +32,7 @@ class ProcessorParts:
     driver: Driver
     store: IStateMachineStore
     applied: AppliedState
-    space: Space
+    space: DiskSpaceMonitor
     pauses: ApplyPauses
     digests: Digests
     deadlines: Deadlines

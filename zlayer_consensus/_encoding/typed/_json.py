@@ -18,7 +18,7 @@ import msgspec
 from ..._value_sizes import size_of
 from ..json import EXACT_NUMBERS, WrittenFloat
 from ..models import input_name, validated
-from ..plain import CONTAINERS, MAPPINGS, Problem, StandIn, Walk, check_number, make_container, real, shown
+from ..plain import CONTAINERS, MAPPINGS, FieldProxy, Problem, Walk, check_number, make_container, real, shown
 from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
@@ -189,7 +189,7 @@ def to_json(form: Form, value: Any) -> Any:
     if isinstance(form, FixedTuple):
         return list(map(to_json, form.items, value))
     if type(value) not in CONTAINERS:
-        return to_json(form, real(value)) if isinstance(value, StandIn) else _scalar(value)
+        return to_json(form, real(value)) if isinstance(value, FieldProxy) else _scalar(value)
     key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
     if type(value) not in MAPPINGS:
         return [to_json(item, each) for each in value]

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from ..models import is_model, unsaved_attributes
-from ..plain import MAPPINGS, SCALARS, Problem, StandIn, real, shown
+from ..plain import MAPPINGS, SCALARS, FieldProxy, Problem, real, shown
 from ..times import TIMES, standard_time
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
@@ -34,7 +34,7 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
             before, after = standard_time(before), standard_time(after)
     kind = type(before)
     if kind is not type(after):
-        if isinstance(before, StandIn):
+        if isinstance(before, FieldProxy):
             yield from _compare(real(before), after, active, exact)
             return
         raise Problem(f"{type_name(kind)} would come back as {type_name(type(after))}")

@@ -20,7 +20,7 @@ from .._execution._proposal import Proposal
 from .._execution._replies import describe
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
 from .._processor_parts import ProcessorParts
-from .._state._space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
+from .._state._disk_space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._backlog import TASK_COMMANDS, CommandBacklog
 from ._batch import SLICE_SECONDS, Batch, Call, CallOutcome

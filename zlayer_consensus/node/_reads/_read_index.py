@@ -19,7 +19,7 @@ from .._driver import Driver
 from .._execution._processor import CommandProcessor
 from .._members._address_book import AddressBook
 from .._state._applied import AppliedState
-from .._state._space import Space
+from .._state._disk_space import DiskSpaceMonitor
 from .._writes._applier import Applier
 
 T = TypeVar("T")
@@ -57,7 +57,7 @@ class ReadQueue(Part):
         state: AppliedState,
         deadlines: Deadlines,
         book: AddressBook,
-        space: Space,
+        space: DiskSpaceMonitor,
         applier: Applier,
         processor: CommandProcessor,
     ) -> None:

@@ -30,7 +30,7 @@ from .._driver import Driver
 from .._execution._processor import CommandProcessor
 from .._execution._replies import describe
 from .._state._applied import REST_SECONDS, SLICE_SECONDS, AppliedState
-from .._state._space import Space
+from .._state._disk_space import DiskSpaceMonitor
 from .._writes._applier import Applier
 
 _DEFAULT_ENTRIES = 10_000
@@ -60,7 +60,7 @@ class SnapshotBuilder(Part):
         driver: Driver,
         store: IStateMachineStore,
         applied: AppliedState,
-        space: Space,
+        space: DiskSpaceMonitor,
         processor: CommandProcessor,
         applier: Applier,
     ) -> None:

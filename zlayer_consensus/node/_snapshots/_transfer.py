@@ -19,7 +19,7 @@ from .._base._context import NodeContext, Part
 from .._driver import Driver
 from .._members._peers import Peers
 from .._state._applied import AppliedState
-from .._state._space import Space
+from .._state._disk_space import DiskSpaceMonitor
 from .._writes._applier import Applier
 from ._builder import SnapshotBuilder
 
@@ -276,7 +276,7 @@ class SnapshotReceiver(Part):
         applied: AppliedState,
         applier: Applier,
         builder: SnapshotBuilder,
-        space: Space,
+        space: DiskSpaceMonitor,
     ) -> None:
         super().__init__(node)
         self._core = core

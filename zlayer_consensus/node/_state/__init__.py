@@ -3,5 +3,5 @@
 - ``_applied``, ``_recovery``, ``_pauses``: the state, its recovery at the start, and keeping it still.
 - ``_sessions``: lets each command take effect once, and in its order.
 - ``_digests``, ``_digest_comparison``: find members that differ.
-- ``_space``: disk space.
+- ``_disk_space``: disk space.
 """

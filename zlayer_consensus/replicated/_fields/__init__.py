@@ -2,7 +2,7 @@
 
 - ``_machine``, ``_workspace``: the applied state, and the leader's copy.
 - ``_view``, ``_watch``, ``_read_sets``: the instance that a call gets, and what it has written and read.
-- ``_stand_in``, ``_tables``, ``_sequences``: the collections in that instance.
+- ``_proxy``, ``_tables``, ``_sequences``: the collections in that instance.
 - ``_store``, ``_changes``, ``_codec``: the encoded fields, their changes, and their conversion.
 - ``_indexes``: the entries of the indexes, which follow those changes.
 - ``_shapes``, ``_migration``: types that change.

@@ -24,9 +24,9 @@ from .._machine import ClassMachine
 from .._records import FIELD, LEADING, MIGRATION, RELEASE, RecordChange, Records
 from ._changes import batches, pair_size, replacement
 from ._pages import Pages
+from ._proxy import Cache
 from ._read_sets import RecordingStore, written_by
 from ._shapes import Difference, Fit
-from ._stand_in import Cache
 from ._store import BYTES_PER_ITEM, RECORDS, SHAPE, Change, Store, decode_changes, encode_change, is_one_change
 from ._view import Access
 from ._workspace import FieldsWorkspace, additions

@@ -12,8 +12,8 @@ from ..._encoding import cbor
 from ..._encoding.plain import (
     CONTAINERS,
     MAPPINGS,
+    FieldProxy,
     Problem,
-    StandIn,
     Walk,
     make_container,
     open_container,
@@ -40,7 +40,7 @@ class MigrationFailed(Exception):
     """A migration has raised an exception, or its data does not fit the class."""
 
 
-class _Hashable(dict[str, Any], StandIn):
+class _Hashable(dict[str, Any], FieldProxy):
     """An object that is a key, or a member of a set."""
 
     def __hash__(self) -> int:  # type: ignore[override]

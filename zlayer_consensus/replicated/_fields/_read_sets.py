@@ -11,7 +11,7 @@ from ._store import DELETE, DROP, PUT, SHAPE, TABLE, Change, Store, Table, to_ke
 
 
 class RecordingStore:
-    """Stands for a store during one query. It lies below the stand-ins and the cache, so no read can go around it."""
+    """Stands for a store during one query. It lies below the proxies and the cache, so no read can go around it."""
 
     def __init__(self, store: Store, reads: ReadSet) -> None:
         self.fields = self

@@ -1,4 +1,4 @@
-"""Stand-ins for a list and a deque."""
+"""Proxies for a list and a deque."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from ..._encoding.plain import real
 from ._changes import edits, replacement
-from ._stand_in import Collection, Reader, on_copy
+from ._proxy import Collection, Reader, on_copy
 from ._store import Change, Sequence
 
 

@@ -1,4 +1,4 @@
-"""Stand-ins for a dict, a Counter and a set."""
+"""Proxies for a dict, a Counter and a set."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Final, Self
 from ..._encoding.plain import Problem, real
 from .._index import Entry, Lookup
 from ._changes import deletes, puts
-from ._stand_in import Collection, Reader, on_copy
+from ._proxy import Collection, Reader, on_copy
 from ._store import TABLE, Change, Table
 
 _ABSENT: Final[Any] = object()

@@ -11,23 +11,23 @@ from functools import cache
 from math import inf
 from typing import Any, ClassVar, Final, TypeVar
 
-from ..._encoding.plain import StandIn, real
+from ..._encoding.plain import FieldProxy, real
 from ..._encoding.typed import field_names, is_class_type
 from ..._util.threads import Interrupted
 from ...errors import DomainError
 from .._index import Entry, Lookup
 from ._changes import replacement
 from ._codec import WHOLE, FieldCodec, Unknowns, too_large
+from ._proxy import Cache, Collection, Reader
 from ._sequences import DequeField, ListField
 from ._shapes import Fit, forms_of_fields
-from ._stand_in import Cache, Collection, Reader
 from ._store import Change, Store, encode_change
 from ._tables import CounterField, DictField, SetField
 from ._watch import Uses, Watch
 
 T = TypeVar("T")
 
-_STAND_INS: Final[dict[type, type[Collection]]] = {
+_PROXIES: Final[dict[type, type[Collection]]] = {
     dict: DictField,
     Counter: CounterField,
     set: SetField,
@@ -36,7 +36,7 @@ _STAND_INS: Final[dict[type, type[Collection]]] = {
 }
 _WANTS_REAL: Final = re.compile(r"\b(List|Set|Deque)Field\b|of type list is not JSON")
 """In the text of a ``TypeError`` from code that accepts only a real list, set or deque, as ``heapq`` does."""
-_NAMES_STAND_IN: Final = re.compile(r"(Dict|Counter|List|Set|Deque)Field\b|of type (dict|Counter) is not|marshal")
+_NAMES_PROXY: Final = re.compile(r"(Dict|Counter|List|Set|Deque)Field\b|of type (dict|Counter) is not|marshal")
 _NOTHING: Final = Store()
 """For a view that has ended, so that it does not keep a former state in memory."""
 
@@ -126,7 +126,7 @@ class Access:
 class View:
     """The private copies of what one call has used.
 
-    :param real_kinds: the collections that are decoded at once, instead of getting a stand-in.
+    :param real_kinds: the collections that are decoded at once, instead of getting a proxy.
     :param is_watched: whether to find out what inner commands write.
     """
 
@@ -138,7 +138,7 @@ class View:
         self._store = store
         self._real_kinds = real_kinds
         self._values: dict[str, Any] = {}
-        self._stand_ins: dict[str, Collection] = {}
+        self._proxies: dict[str, Collection] = {}
         self._error: Callable[[], BaseException] | None = None
         self.readers: list[Reader] = []
         self.instance: Any = object.__new__(_instance_class(access.cls))
@@ -160,7 +160,7 @@ class View:
     def find(self, lookup: Lookup) -> Iterable[Entry]:
         """Return the entries of a lookup, as this call has left them."""
         items = self.get(name := lookup.declared.field)
-        if type(items) is DictField and items is self._stand_ins.get(name):  # otherwise the call has assigned another
+        if type(items) is DictField and items is self._proxies.get(name):  # otherwise the call has assigned another
             return items._find(lookup, self._store.find(lookup))
         return lookup.select(items)
 
@@ -176,7 +176,7 @@ class View:
         return Watch(self._uses, self._count_writes, arguments) if self._is_watched else nullcontext(self._ask_to_watch)
 
     def _count_writes(self) -> int:
-        return self._uses.assignments + sum(each._resizes for each in self._stand_ins.values())
+        return self._uses.assignments + sum(each._resizes for each in self._proxies.values())
 
     def _ask_to_watch(self) -> bool:
         self._needs_watching = True
@@ -196,8 +196,8 @@ class View:
         if codec.kind is None:
             return codec.decode(stored, WHOLE) if cache is None else cache.decode(codec, stored, WHOLE)
         self.readers.append(reader := Reader(codec, cache, self._uses))
-        stand_in = self._stand_ins[codec.name] = _STAND_INS[codec.kind]._over(stored, reader)
-        return stand_in._real_copy() if codec.kind in self._real_kinds else stand_in
+        proxy = self._proxies[codec.name] = _PROXIES[codec.kind]._over(stored, reader)
+        return proxy._real_copy() if codec.kind in self._real_kinds else proxy
 
     def changes(self, max_bytes: float) -> tuple[list[Change], bytes]:
         """Encode what has been used; return how that differs from the store, and the same encoded.
@@ -225,27 +225,27 @@ class View:
         return found, bytes(encoded)
 
     def _changes_of(self, codec: FieldCodec, value: Any) -> Iterator[Change]:
-        if codec.name in self._stand_ins and value is self._stand_ins[codec.name]:
-            return self._stand_ins[codec.name]._changes()
+        if codec.name in self._proxies and value is self._proxies[codec.name]:
+            return self._proxies[codec.name]._changes()
         old = self._store.fields.get(codec.name)
         return replacement(codec.name, old, codec.encode_whole(real(value), old))
 
     def prepare(self, error: Exception) -> None:
-        """Make an exception independent of this view, and add advice if a stand-in has caused it."""
-        if not self._stand_ins:
+        """Make an exception independent of this view, and add advice if a proxy has caused it."""
+        if not self._proxies:
             return
         if isinstance(error, DomainError):
             for name in [*vars(error), *(field_names(type(error)) if is_class_type(type(error)) else ())]:
                 with suppress(AttributeError):  # a field that has no value
-                    object.__setattr__(error, name, _without_stand_ins(getattr(error, name)))  # it may be frozen
-            object.__setattr__(error, "args", tuple(map(_without_stand_ins, error.args)))
+                    object.__setattr__(error, name, _without_proxies(getattr(error, name)))  # it may be frozen
+            object.__setattr__(error, "args", tuple(map(_without_proxies, error.args)))
             return
-        copies = [f"{each.__class__.__name__}(self.{name})" for name, each in self._stand_ins.items()]
-        advice = f"a field's collection is a stand-in; where a real one is needed, write {' or '.join(copies)}"
-        if any(isinstance(each, StandIn) for each in error.args):
-            error.args = tuple(map(_without_stand_ins, error.args))
+        copies = [f"{each.__class__.__name__}(self.{name})" for name, each in self._proxies.items()]
+        advice = f"a field's collection is a proxy; where a real one is needed, write {' or '.join(copies)}"
+        if any(isinstance(each, FieldProxy) for each in error.args):
+            error.args = tuple(map(_without_proxies, error.args))
             error.add_note(advice)
-        elif _NAMES_STAND_IN.search(text := _text_of(error)):
+        elif _NAMES_PROXY.search(text := _text_of(error)):
             if type(error) in (TypeError, ValueError):
                 error.args = (f"{text} ({advice})",)
             else:  # its text may not come from its arguments
@@ -254,8 +254,8 @@ class View:
     def revoke(self, error: Callable[[], BaseException]) -> None:
         """Make every further use of the instance and of its collections raise an error."""
         self._error, self._values, self._store = error, {}, _NOTHING
-        for stand_in in list(self._stand_ins.values()):
-            stand_in._revoke(error)
+        for proxy in list(self._proxies.values()):
+            proxy._revoke(error)
         self.instance = None  # no cycle is left for the garbage collector
 
 
@@ -266,7 +266,7 @@ def _text_of(error: Exception) -> str:
         return ""
 
 
-def _without_stand_ins(value: Any) -> Any:
+def _without_proxies(value: Any) -> Any:
     try:
         return deepcopy(value)
     except Exception:  # then it is no plain value either, which is reported when it is encoded
@@ -277,7 +277,7 @@ def _no_field(cls: type, name: str) -> str:
     return f"{cls.__name__}.{name} is not a field, so it would not be saved; declare it with a type and a default"
 
 
-class _Instance(StandIn):
+class _Instance(FieldProxy):
     """The first base of the class of ``self``, whose second base is the application's class."""
 
     __slots__ = ()

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from ..._encoding.plain import StandIn
+from ..._encoding.plain import FieldProxy
 from ..._encoding.typed import field_names, is_class_type
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ class Watch:
 
 def _image(value: Any) -> object:
     """Return the contents of a value as lists. Unlike its encoding, this also works while it has a wrong type."""
-    if isinstance(value, StandIn):  # it reports its own uses
+    if isinstance(value, FieldProxy):  # it reports its own uses
         return id(value)
     if isinstance(value, dict):
         return [[key, _image(item)] for key, item in value.items()]

@@ -11,12 +11,12 @@ from .._memory_network import MemoryNetwork
 from ._base._context import Context
 from ._base._time import ProcessClock, Timeline
 from ._base._trace import Line, Recorder
-from ._calm import Calm
 from ._checks._checker import Checker
 from ._checks._ledger import Ledger
 from ._checks._quorums import Quorums
 from ._classes._ledger import ClassLedger
 from ._clients._workload import Workload
+from ._convergence import Convergence
 from ._coordination._coordination import Coordination
 from ._faults._application import ApplicationFaults
 from ._faults._catalogue import Faults
@@ -102,7 +102,7 @@ class World:
             cluster, processes, links, disks, copies, members, changes, snapshots, forwarding, non_members, around
         )
         trials = Trials(context, cluster, network, quorums, checker)
-        self._calm = Calm(
+        self._convergence = Convergence(
             context, cluster, network, traffic, quorums, checker, workload, working, trials, self._coordination
         )
 
@@ -177,7 +177,7 @@ class World:
                 break
             # With small windows and timeouts, the constant losses alone can keep all commands from succeeding.
             link.loss = link.reply_loss = link.straggle = 0.0
-        self._calm.converge()
+        self._convergence.converge()
         self.workload.check()
 
     def check(self) -> None:

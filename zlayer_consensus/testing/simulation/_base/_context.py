@@ -31,8 +31,8 @@ class Context:
         """How often each kind of event happened."""
         self.harmed = 0
         """How many faults hit a process, a disk, a clock or a link."""
-        self.calm = False
-        """Whether the calm phase has started: there are no further faults, and clients start no operations."""
+        self.is_converging = False
+        """Whether the convergence phase has started: there are no further faults, and clients start no operations."""
         self.release = 0
         """Which of the scenario's versions is being deployed. It is never a broken one."""
         self.newest = 0
@@ -76,13 +76,13 @@ class Context:
 
     # Time
 
-    def begin_calm(self) -> None:
-        """Start the calm phase."""
-        self.calm = True
+    def begin_convergence(self) -> None:
+        """Start the convergence phase."""
+        self.is_converging = True
 
     def later(self, delay: float, call: Callable[..., object], *args: Any) -> None:
-        """Call a function after ``delay`` seconds, unless the calm phase has started by then."""
-        self.timeline.later(delay, lambda: None if self.calm else call(*args))
+        """Call a function after ``delay`` seconds, unless the convergence phase has started by then."""
+        self.timeline.later(delay, lambda: None if self.is_converging else call(*args))
 
     def span(self, random: Random) -> float:
         """Draw how many seconds a fault lasts: from a moment to several election timeouts."""

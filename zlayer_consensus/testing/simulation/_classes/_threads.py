@@ -71,7 +71,7 @@ class Threads:
     def apply_delay(self) -> float:
         """Draw how many seconds longer than usual it takes to apply a batch of changes."""
         context = self._context
-        is_slow = context.timeline.now < self.slow_apply_until and not context.calm
+        is_slow = context.timeline.now < self.slow_apply_until and not context.is_converging
         return self.random.uniform(0.0, context.config.election_timeout_min / 2) if is_slow else 0.0
 
     @property
@@ -86,7 +86,7 @@ class Threads:
     def duration(self) -> float:
         """Draw how many seconds a method takes."""
         context = self._context
-        if context.calm or self.random.random() >= context.knobs.slow_methods:
+        if context.is_converging or self.random.random() >= context.knobs.slow_methods:
             return self.latency()
         seconds = self.random.uniform(0.0, _SLOW_TIMEOUTS * context.config.election_timeout_min)
         context.harm("method over its limit" if seconds > context.config.method_timeout else "slow method")
@@ -95,7 +95,7 @@ class Threads:
 
     def _task_duration(self) -> float:
         """Draw how many seconds a task takes. Some outlast their leader."""
-        return self.latency() if self._context.calm else self._context.span(self.random)
+        return self.latency() if self._context.is_converging else self._context.span(self.random)
 
     @contextmanager
     def seeded(self) -> Iterator[None]:

@@ -357,14 +357,14 @@ class Client:
     def _retry_or_give_up(self, task: Task, code: str) -> None:
         """Retry after a delay, possibly at another node, or give up if no attempts are left."""
         task.tries -= 1
-        if task.tries <= 0 or self._context.calm or code == "session_expired":
+        if task.tries <= 0 or self._context.is_converging or code == "session_expired":
             self._give_up(task, code)
         else:
             delay = self.random.expovariate(1.0) * self._context.config.election_timeout_min * 0.3
             self._context.timeline.later(delay, self._try_again, task)
 
     def _try_again(self, task: Task) -> None:
-        if self._context.calm:
+        if self._context.is_converging:
             self._give_up(task, "stopped")
         else:
             self._try([task])

@@ -120,7 +120,7 @@ class Workload:
         self._context.timeline.later(delay, self._tick, client)
 
     def _tick(self, client: Client) -> None:
-        if not self._context.calm:
+        if not self._context.is_converging:
             if self._context.timeline.now >= self.idle_until:
                 client.tick()
             self._tick_later(client)

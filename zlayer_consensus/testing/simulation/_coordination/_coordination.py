@@ -63,7 +63,7 @@ class Coordination:
         ledger.on_entry = self._applied
 
     def start(self) -> None:
-        """Start the clients. They stop with the calm phase."""
+        """Start the clients. They stop with the convergence phase."""
         self._every(0.4, self._command)
         self._every(0.7, self._watch)
         self._every(2.5, self._harm_contender)
@@ -175,7 +175,7 @@ class Coordination:
             self._watches.append(watch)
             process.clock.enter(lambda: self._run(watch.run(self._gateway.service(process))))
 
-    # The calm phase
+    # The convergence phase
 
     def stop(self) -> None:
         """Kill the clients, which abandon their leases. The watches at the nodes stay open."""

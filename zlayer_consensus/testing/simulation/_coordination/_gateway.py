@@ -130,7 +130,7 @@ class Connection:
         sent = self._gateway.real_time.seconds()
 
         def request(service: KeyValueService) -> Deferred[Result]:
-            if self._context.calm:  # a late command would keep the cluster from converging
+            if self._context.is_converging:  # a late command would keep the cluster from converging
                 return Deferred()
             ledger.proposed(raw)
             self._context.trace("store", "asks", self._context.timeline.node_id, command)
@@ -161,6 +161,6 @@ class Connection:
         def request(_service: KeyValueService) -> Deferred[int]:
             assert process is not None
             self._gateway.working.registrations += 1
-            return Deferred() if self._context.calm else process.node.register_session()
+            return Deferred() if self._context.is_converging else process.node.register_session()
 
         return self.call(process, request, self.timeout)

@@ -150,7 +150,7 @@ class NodeWatch:
                 changes = await watcher.read()
                 self._cursor.reported(changes)
                 context.count("watch: events" if changes.events else "watch: progress", len(changes.events) or 1)
-                if pause and not context.calm:
+                if pause and not context.is_converging:
                     await deferLater(self.process.clock, pause * random.random())
         except DomainError as error:
             if self._cursor is None:

@@ -63,7 +63,7 @@ class ApplicationFaults:
 
         def hang(node_id: int) -> None:
             process = self._cluster.hosts[node_id].process
-            if process is not None and not context.calm:
+            if process is not None and not context.is_converging:
                 context.harm("hanging timer")
                 context.trace("hanging timer", f"node {node_id}")
                 process.threads.hang = limit + unit * random.uniform(2, 4)

@@ -64,7 +64,7 @@ class ForwardingFaults:
         def tap(target: str, envelope: Envelope, request: RpcRequest) -> None:
             if isinstance(request, ProposeRequest) and (envelope.sender_id, target) == (follower.node_id, pair[1]):
                 network.tap = None
-                if not context.calm:
+                if not context.is_converging:
                     context.harm("late copy")
                     network.clog(*pair)
                     network.cut(pair[1], pair[0])

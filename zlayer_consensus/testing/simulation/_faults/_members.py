@@ -252,7 +252,7 @@ class MemberFaults:
             host.lose_power(random)
         for host in hosts:
             host.move(f"{host.address}'")
-            del host.addresses[:-1]  # the old ones are not served again, not even in the calm phase
+            del host.addresses[:-1]  # the old ones are not served again, not even in the convergence phase
             host.restart(self._context.span(random))
 
     def _announce(self, random: Random, host: Host) -> None:

@@ -70,7 +70,7 @@ class ChangeFaults:
     def configured(self, node_id: int) -> None:
         """Called when a node has appended a new configuration; interrupts the change if a fault is due."""
         host, interruption = self._cluster.hosts.get(node_id), self._interruption
-        if interruption is None or host is None or host.process is None or self._context.calm:
+        if interruption is None or host is None or host.process is None or self._context.is_converging:
             return
         core = host.process.internals.core
         if core is not None and interruption(host, core.membership):

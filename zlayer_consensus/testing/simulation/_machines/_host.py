@@ -137,7 +137,7 @@ class Host:
         self.slowdown = 1.0
         """How many times slower than usual its disk is."""
         self.snapshot_delay = 0.0
-        """How many seconds longer each snapshot operation takes, until the calm phase."""
+        """How many seconds longer each snapshot operation takes, until the convergence phase."""
         self.slow_until = 0.0
         """When the disk will have finished the work that it began while it was slow."""
         self._context = context
@@ -264,7 +264,7 @@ class Host:
     def watch(self, when: Callable[[], bool], nth: int, fire: Callable[[str, str], object]) -> None:
         """Call ``fire`` just before the n-th file operation at which ``when`` returns true.
 
-        Unlike :meth:`arm`, this outlasts restarts and other faults. It ends with the calm phase.
+        Unlike :meth:`arm`, this outlasts restarts and other faults. It ends with the convergence phase.
         """
         self._watching.append(Trigger(OPERATIONS, nth, fire, when))
         self._keep_watching()
@@ -275,7 +275,7 @@ class Host:
 
     def _before(self, armed: Trigger | None, operation: str, path: str) -> None:
         process = self.process
-        for trigger in (armed, *(() if self._context.calm else self._watching)):
+        for trigger in (armed, *(() if self._context.is_converging else self._watching)):
             if trigger is not None and self.process is process:
                 trigger(operation, path)
 
@@ -291,7 +291,7 @@ class Host:
     def snapshot_latency(self) -> float:
         """Draw how many seconds the next work on a snapshot takes."""
         delay = self.latency()
-        if self.snapshot_delay and not self._context.calm:
+        if self.snapshot_delay and not self._context.is_converging:
             delay += self.snapshot_delay
             self.slow_until = max(self.slow_until, self._context.timeline.now + delay)
         return delay
@@ -368,7 +368,7 @@ class Host:
             self.restart(context.span(self.random))
 
     def restart(self, delay: float) -> None:
-        """Start again after ``delay`` seconds, also in the calm phase, unless the machine is abandoned by then."""
+        """Start again after ``delay`` seconds, also in the convergence phase, unless the machine is abandoned."""
         self._context.timeline.later(delay, lambda: None if self.abandoned else self.start())
 
 
@@ -543,7 +543,7 @@ class Process:
         if not self.impostor:
             self._checker.started(self.host.node_id)
         self._do(self.node.when_stopped(), self._stopped)
-        if self._context.calm:
+        if self._context.is_converging:
             self.listen_everywhere()
         self.clock.enter(lambda: self._do(self.node.start(), self._started))
 

@@ -91,7 +91,7 @@ class _Attempts:
         self._at = now + next(self._pauses)
 
 
-class Space(Part):
+class DiskSpaceMonitor(Part):
     """Watches the disk, and reserves room for the next snapshot, so that other programs cannot take it.
 
     :param start_snapshot: starts a snapshot, unless one is under way.

@@ -1,4 +1,4 @@
-"""The calm phase, which ends a run: one quorum is healed and must converge in time. All other machines stay broken.
+"""The convergence phase ends a run: one quorum is healed and must converge in time. All other machines stay broken.
 
 The healed nodes form a quorum in the latest committed configuration, and in every configuration that may still take
 effect: those appended later, and those that a pending change leads to. All their disks are intact.
@@ -56,7 +56,7 @@ _ENTRY_BYTES = 100
 _PAUSE_TIMEOUTS = 10
 """After a stored call has reached ``method_timeout``, those of its method pause for so many times that limit."""
 _STALE_STREAM = ("the connection was lost", "it has stopped responding", "another connection to it has died")
-"""The reasons with which a stream is closed if it broke before the calm phase."""
+"""The reasons with which a stream is closed if it broke before the convergence phase."""
 _NEVER_MS = 10**12
 """A timer that is further away than this, about 30 years, is not waited for."""
 
@@ -92,8 +92,8 @@ def _without_methods(leader: Status, members: list[Status]) -> str:
     return ""
 
 
-class Calm:
-    """Runs the calm phase."""
+class Convergence:
+    """Runs the convergence phase."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Calm:
         """Whether these have their final release of a class, which has to work."""
 
     def converge(self) -> None:
-        """Run the calm phase.
+        """Run the convergence phase.
 
         :raises Violation: ``liveness``, with the reason why the quorum has not converged.
         """
@@ -167,7 +167,7 @@ class Calm:
                     i for i in sorted(committed.learners) if self._cluster.hosts[i] in intact and random.random() < 0.5
                 }
         self._core = core
-        self._context.trace("calm", f"for nodes {sorted(core)}")
+        self._context.trace("convergence", f"for nodes {sorted(core)}")
         return True
 
     def _suffices(self, core: set[int]) -> bool:
@@ -187,7 +187,7 @@ class Calm:
 
     def _begin(self) -> None:
         """Heal the quorum, and break all other machines permanently."""
-        self._context.begin_calm()
+        self._context.begin_convergence()
         self._context.timers_held = True
         if self._coordination is not None:
             self._coordination.stop()
@@ -233,14 +233,14 @@ class Calm:
         if any(host.release != context.release for host in hosts):
             if self._await_rest() is None:
                 return False
-            context.count("calm: mixed releases")
+            context.count("convergence: mixed releases")
             self._deploy(hosts)
         if context.newest:
             if self._await_rest() is None:
                 return False
             members = self._metrics()
             if any(_needs_operator(each, members) for each in members):
-                context.count("calm: back to the leading release")
+                context.count("convergence: back to the leading release")
                 context.release = self._leading_release(members[0].node_id)
                 self._deploy(hosts)
         self._is_deployed = True
@@ -265,7 +265,7 @@ class Calm:
             # Without pre-votes, a deaf node would campaign again and again, and depose every leader.
             ways.append("deaf")
         way = self._random.choice(ways) if host.process is not None else "dead"
-        self._context.count(f"calm: {way}")
+        self._context.count(f"convergence: {way}")
         self._context.trace("stays", f"node {host.node_id} {way}")
         if way == "dead":
             host.kill()
@@ -373,7 +373,7 @@ class Calm:
         if (span := self._await_rest()) is None:
             return
         timeline, (begun, end), every = self._timeline, span, self._config.election_timeout_max / 4
-        self._context.count("calm permille", round(1000 * (timeline.now - begun) / (end - begun)))
+        self._context.count("convergence permille", round(1000 * (timeline.now - begun) / (end - begun)))
         leader = self._leader()
         timeline.run(timeline.now + 3 * self._slow * self._config.election_timeout_max)
         self._proposal()
@@ -431,7 +431,7 @@ class Calm:
                 raise self._checker.violated("liveness", text)
             waiting &= replica.untried_tasks()
         self._context.timers_held = True
-        self._context.count("calm: tasks")
+        self._context.count("convergence: tasks")
 
     def _await_timer(self) -> bool:
         """Check that the application's next timer fires at every node, although nobody proposes anything.
@@ -466,7 +466,7 @@ class Calm:
             text = f"the timer at {due_ms} ms is still due at nodes {waiting()} after {limit:.3f} s"
             raise self._checker.violated("liveness", f"{text}: it has not fired, or on_timer has not removed it")
         self._context.timers_held = True
-        self._context.count("calm: a timer")
+        self._context.count("convergence: a timer")
         return True
 
     def _operate(self) -> None:
@@ -503,7 +503,7 @@ class Calm:
                 # An earlier attempt may have taken effect after its timeout.
                 already = done and isinstance(done[0], Failure) and getattr(done[0].value, "reason", "") == "invalid"
                 if done and (already or not isinstance(done[0], Failure)):
-                    self._context.count(f"calm: {what.partition(' of ')[0]}")
+                    self._context.count(f"convergence: {what.partition(' of ')[0]}")
                     return
                 error = str(done[0].value) if done else "no response"
             timeline.run(timeline.now + self._config.election_timeout_max / 4)

@@ -1,6 +1,6 @@
-"""What the stand-ins for all collections have in common.
+"""What the proxies for all collections have in common.
 
-A stand-in is no subclass of its collection, because C code would go around its methods, and lose writes or see no
+A proxy is no subclass of its collection, because C code would go around its methods, and lose writes or see no
 items. Nor has it reflected operators, unless the real type has its own operator in place for any operand: otherwise
 ``tags |= self.seen`` would bind ``tags`` to a new set, and lose the write.
 """
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, ClassVar, Final, Self
 
-from ..._encoding.plain import StandIn, real
+from ..._encoding.plain import FieldProxy, real
 from ._codec import FieldCodec
 from ._store import Change
 from ._watch import Uses
@@ -22,7 +22,7 @@ from ._watch import Uses
 _MAX_CACHED_ITEMS: Final = 1 << 17
 _MAX_CACHED_BYTES: Final = 16 << 20
 _HOOK_FRAMES: Final = 5
-"""How many calls may lie between ``json.dumps`` and a stand-in's method, by way of the hook ``default``."""
+"""How many calls may lie between ``json.dumps`` and a proxy's method, by way of the hook ``default``."""
 
 
 class Cache:
@@ -70,13 +70,13 @@ class Reader:
 def on_copy(name: str) -> Callable[..., Any]:
     """Return a method that calls that of a real copy. It must be one that changes nothing."""
 
-    def method(self: StandIn, /, *arguments: Any) -> Any:
+    def method(self: FieldProxy, /, *arguments: Any) -> Any:
         return getattr(self._real_copy(), name)(*map(real, arguments))
 
     return method
 
 
-class Collection(StandIn):
+class Collection(FieldProxy):
     """A field's collection during one call. It decodes what is used, and keeps its changes apart from the store."""
 
     _REAL: ClassVar[Any]
@@ -90,7 +90,7 @@ class Collection(StandIn):
 
     @classmethod
     def _over(cls, stored: Any, reader: Reader) -> Self:
-        """Return a stand-in for what is stored, which must not change until it is revoked."""
+        """Return a proxy for what is stored, which must not change until it is revoked."""
         made = object.__new__(cls)
         made._start(stored, reader)
         return made
