@@ -39,7 +39,7 @@ lint: venv ## Check style, types, private names of Twisted, and the layers
 	@$(BIN)/ruff check --quiet
 	@$(BIN)/ruff format --check --quiet
 	@$(BIN)/mypy --no-error-summary
-	@$(BIN)/python -m tests.programs.private_names
+	@$(BIN)/python -m tests.project.private_names
 	@broken=$$($(BIN)/lint-imports --no-logo) || { echo "$$broken"; exit 1; }
 
 format: venv ## Format the code, and fix what the linter can fix
@@ -98,7 +98,7 @@ lowest: ## Run the demo and some tests with the lowest versions that setup.cfg a
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
 trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.cli
-	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests)
+	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests benchmarks)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 CLASSES := --scenario tests.testing._shop:scenario
@@ -126,42 +126,42 @@ SEED ?= 1
 GIGABYTES ?= 2
 
 acceptance: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
-	@$(BIN)/python -m tests.programs.acceptance.responses --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.kill_all --rounds 10 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.stopped follower --seconds 10 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.stopped leader --seconds 10 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.catch_up --entries 50000 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.interrupted_transfer --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.full_disks --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.memory --rounds 20 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.kill_writer --rounds 1000 --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.large_log
-	@$(BIN)/python -m tests.programs.acceptance.migration
-	@$(BIN)/python -m tests.programs.acceptance.large_database --gigabytes $(GIGABYTES)
-	@$(BIN)/python -m tests.programs.acceptance.sweep --rounds 1
-	@$(BIN)/python -m tests.programs.acceptance.crashes --seeds 5 --further 2
-	@$(BIN)/python -m tests.programs.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.torture --churn --driver blocking --transport quic --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.programs.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.responses --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.kill_all --rounds 10 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.stopped follower --seconds 10 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.stopped leader --seconds 10 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.catch_up --entries 50000 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.interrupted_transfer --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.full_disks --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.memory --rounds 20 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.large_log
+	@$(BIN)/python -m tests.acceptance.migration
+	@$(BIN)/python -m tests.acceptance.large_database --gigabytes $(GIGABYTES)
+	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
+	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
+	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --driver blocking --transport quic --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 
 fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
-	@$(BIN)/python -m tests.programs.fuzz --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED)
 
 # How many seeds each gets, and on how many cores: make mutants SEEDS=100 JOBS=4
 mutants: venv ## Put known bugs into copies of the code, and see that the simulator finds each
-	@$(BIN)/python -m tests.programs.mutants --seeds $(or $(SEEDS),500) --jobs $(or $(JOBS),1)
+	@$(BIN)/python -m tests.mutants --seeds $(or $(SEEDS),500) --jobs $(or $(JOBS),1)
 
 # Some parts only, or with etcd in the place of our nodes: make compat ONLY="tooz patroni" ETCD=1
 compat: venv ## Run programs that were written for etcd, and compare the results with etcd's
-	@$(BIN)/python -m tests.programs.compat $(ONLY) $(if $(ETCD),--etcd)
+	@$(BIN)/python -m tests.compat $(ONLY) $(if $(ETCD),--etcd)
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
 # Beside the nodes of another checkout: make bench ONLY=payments AGAINST=../other
 bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
-	@$(BIN)/python -m tests.programs.bench $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
+	@$(BIN)/python -m benchmarks $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 demo: install ## Start a cluster on this machine and show it at work
 	@$(BIN)/python -m zlayer_consensus.cli._demo

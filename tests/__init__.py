@@ -12,8 +12,12 @@
     the examples, commands and deployment files of the documentation.
 ``project``
     the layout, the public names, portability, and budgets of function calls.
-``programs``
-    checks that run as programs: acceptance, benchmarks, comparisons with etcd, fuzzing and mutants.
+``acceptance``
+    long runs that kill, suspend, fill and upgrade real nodes: ``make acceptance``.
+``compat``, ``differential``
+    programs that were written for etcd, and random requests whose responses are compared with etcd's.
+``fuzz``, ``mutants``
+    random input for all decoders, and deliberate bugs that the simulator has to find.
 ``kits``
     helpers that several test modules share.
 """

@@ -335,9 +335,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 
     def test_every_page_with_commands_has_a_test(self) -> None:
-        source = "".join(
-            path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "programs" / "compat" / "_page.py")
-        )
+        source = "".join(path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "compat" / "_page.py"))
         for page in PAGES:
             if not all(SKIPPED.search(command) for command, _ in examples(page)):
                 self.assertRegex(source, f'"{page}("| before )')

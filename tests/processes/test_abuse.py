@@ -26,8 +26,8 @@ import pytest
 from msgspec import structs
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.fuzz.targets import TARGETS
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
-from tests.programs.fuzz.targets import TARGETS
 from zlayer_consensus.network import (
     Envelope,
     ForwardedProposal,

@@ -4,7 +4,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.http import HTTPChannel
 
-from tests.programs.private_names import private_names
+from tests.project.private_names import private_names
 
 
 class PrivateNameCheckerTests(SynchronousTestCase):

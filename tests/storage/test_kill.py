@@ -1,7 +1,7 @@
 """
 Processes that write to real files and are killed with SIGKILL.
 
-``python -m tests.programs.acceptance.kill_writer`` kills more.
+``python -m tests.acceptance.kill_writer`` kills more.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class KillTests(SynchronousTestCase):
             [
                 sys.executable,
                 "-m",
-                "tests.programs.acceptance.kill_writer",
+                "tests.acceptance.kill_writer",
                 "--rounds",
                 "12",
                 "--directory",

@@ -51,7 +51,7 @@ class SweepTests(SynchronousTestCase):
     def test_damaged_byte_after_a_clean_stop_is_detected_or_harmless(self) -> None:
         """Every byte of the small files is damaged, and every 29th of the segments, so that each field is hit.
 
-        ``python -m tests.programs.acceptance.sweep`` damages every byte.
+        ``python -m tests.acceptance.sweep`` damages every byte.
         """
         directory = Directory()
         sweep = Sweep(directory, directory.stopped())

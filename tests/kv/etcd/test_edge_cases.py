@@ -1,4 +1,4 @@
-"""Tests that unusual requests get the same responses as from etcd. ``tests/programs/differential`` finds such cases."""
+"""Tests that unusual requests get the same responses as from etcd. ``tests/differential`` finds such cases."""
 
 from tests.kits.kv.etcd_wire import EtcdCase
 

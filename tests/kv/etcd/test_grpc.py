@@ -1,4 +1,4 @@
-"""Tests for etcd's gRPC methods on a simulated cluster. ``tests/programs/differential`` compares them with etcd."""
+"""Tests for etcd's gRPC methods on a simulated cluster. ``tests/differential`` compares them with etcd."""
 
 import gc
 import tempfile

@@ -1,0 +1,292 @@
+"""The ways to deploy a cluster that the documentation shows, tested on containers that stand in for machines.
+
+``python -m tests.acceptance.deploy`` needs root, ``debootstrap`` with a mirror of Debian, and
+``systemd-nspawn``, but neither Docker nor Kubernetes: this program reads their files, and does what they would do.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import ssl
+import subprocess
+import sys
+import tempfile
+import urllib.error
+import urllib.request
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import yaml
+
+from ._kubernetes import Kubernetes
+from ._machines import SOURCE, WAIT_TIMEOUT, Image, Machine, expect, kill_machines, private_network, until
+
+DEPLOY = SOURCE / "docs" / "deploy"
+USER = 10001
+MIGRATION = """
+def add_a_thousand(data):
+    data["count"] += 1000
+
+
+@dataclass
+class Counter(zc.Replicated):
+    migrations = {"thousand": add_a_thousand}
+"""
+"""The start of the class in the second release of the web server."""
+
+
+def zconsensus(*arguments: str) -> str:
+    """Run a command on this machine; return what it prints."""
+    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def systemd(image: Image) -> None:
+    """A node under systemd: the steps that ``zconsensus init`` prints, a crash, a renewal, a reboot, a backup."""
+    image.run("/usr/sbin/userdel zconsensus && rm -r /var/lib/zconsensus")
+    machine = Machine(image, "node-1", 1)
+    until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
+    steps = [line for line in zconsensus("init", "cluster", "node-1=10.0.0.1").splitlines() if line.startswith("  ")]
+    commands = "\n".join(steps[:-2])
+    print(commands, flush=True)
+    for _ in range(2):  # they can be repeated
+        start, copy = commands.split("\n")
+        copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.command_inside("sh", "-c")))
+        subprocess.run(["bash", "-c", f"{start}\n{copy}"], check=True)
+    config = ("--config", "cluster/node-1/node.toml")
+    zconsensus(*shlex.split(steps[-2])[1:])
+    until(lambda: zconsensus("status", *config))
+    zconsensus("put", "greeting", "hello", *config)
+
+    machine.run("systemctl", "kill", "--signal=KILL", "zconsensus")
+    until(lambda: expect(zconsensus("get", "greeting", *config), "hello"))
+
+    before = ssl.get_server_certificate(("10.0.0.1", 8001))
+    zconsensus("certs", "cluster", "node-1")
+    shutil.copy("cluster/node-1/certificate.pem", image.root / "etc" / "zconsensus")
+    until(lambda: expect(ssl.get_server_certificate(("10.0.0.1", 8001)) != before, True))
+    expect(machine.run("systemctl", "show", "--value", "--property=NRestarts", "zconsensus"), "1\n")
+
+    machine.run("install", "--directory", "--owner=zconsensus", "/backups")
+    machine.run("sh", "-c", """printf '[backup]\\ndirectory = "/backups"\\n' >>/etc/zconsensus/node.toml""")
+    machine.run("systemctl", "reboot")
+    machine.wait()
+    machine = Machine(image, "node-1", 1)
+    until(lambda: expect(zconsensus("get", "greeting", *config), "hello"))
+    until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
+    machine.run("systemctl", "stop", "zconsensus")
+    expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
+    machine.run("systemctl", "poweroff")
+    machine.wait()
+
+
+def compose(image: Image) -> None:
+    """The services of Compose, each with the files that ``zconsensus init`` makes for it."""
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
+    printed = zconsensus("init", "cluster", "--compose", *services, "--token", "shop")
+    chown, _, bootstrap, status = (shlex.split(line) for line in printed.splitlines() if line.startswith("  "))
+    subprocess.run(chown[1:], check=True)
+    machines = {}
+    for number, (name, service) in enumerate(services.items(), 1):
+        mounts = {}
+        for volume in service["volumes"]:
+            path_on_host, path, *_ = volume.split(":")
+            mounts[path] = Path(path_on_host).resolve()
+            if not path_on_host.startswith("."):  # a new volume has the owner and the mode of the image's directory
+                shutil.copytree(image.root / path[1:], path_on_host)
+                shutil.chown(path_on_host, USER)
+        machines[name] = Machine(image, name, number, services, image.command, mounts=mounts)
+    until(lambda: machines[bootstrap[3]].run(*bootstrap[4:]))
+    for name, service in services.items():
+        until(lambda name=name, test=service["healthcheck"]["test"]: machines[name].run(*test[1:]))  # type: ignore[misc]
+    print(machines[status[3]].run(*status[4:]), flush=True)
+    for machine in machines.values():
+        machine.terminate()
+    for machine in machines.values():
+        expect(machine.wait(), 0)
+
+
+def kubernetes(image: Image) -> None:
+    """A web server with an embedded node in the pods of the StatefulSet, through the steps of the manual."""
+    site = Site(Kubernetes(image))
+    first_start(site)
+    deploy_a_migration(site, image.root / "srv" / "site" / "fastapi_counter.py")
+    grow(site)
+    shrink(site)
+    grow(site)
+    site.cluster.lose_volumes("zconsensus-1")
+    site.check(voters=5)
+    lose_all_volumes(site)
+
+
+class Site:
+    """The counter of ``examples/embedded/fastapi_counter.py`` in all pods."""
+
+    def __init__(self, cluster: Kubernetes) -> None:
+        self.cluster = cluster
+        self.least = self.most = 0
+        """The count is between these. They differ by the additions whose outcome is unknown."""
+
+    def request(self, pod: str, method: str) -> int:
+        """Return the count in the response of a pod."""
+        request = urllib.request.Request(f"http://{self.cluster.pods[pod].address}:9000/", method=method)
+        with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as response:
+            return int(response.read())
+
+    def add(self, pod: str) -> None:
+        """Add one at a pod, which must have every earlier addition."""
+
+        def attempt() -> int:
+            self.most += 1
+            return self.request(pod, "POST")
+
+        count = until(attempt)
+        if not self.least < count <= self.most:
+            raise SystemExit(f"{pod} has counted {count}, and not {self.least + 1} to {self.most}")
+        self.least = count
+
+    def check(self, voters: int) -> None:
+        """Wait until the cluster is healthy, with just these voters, and use every pod."""
+        self.cluster.wait_for("readinessProbe")
+        until(lambda: self.cluster.shell("kubectl exec zconsensus-0 -- zconsensus status --wait"))
+
+        def roles() -> list[str]:
+            members = json.loads(fetch(self.cluster.pods["zconsensus-0"], "/v1/members", "operator"))["members"]
+            return [each["role"] for each in members]
+
+        until(lambda: expect(roles(), ["voter"] * voters))
+        for pod in self.cluster.pods:
+            self.add(pod)
+
+
+def manual(mark: str) -> str:
+    """Return the first commands in ``deploy.rst`` that contain a text."""
+    page = (SOURCE / "docs" / "howto" / "deploy.rst").read_text(encoding="utf-8")
+    return next(str(block) for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
+
+
+def edit(text: str, old: str, new: str) -> str:
+    """Replace a text that has to be there."""
+    if old not in text:
+        raise SystemExit(f"{old!r} is not in: {text}")
+    return text.replace(old, new)
+
+
+def first_start(site: Site) -> None:
+    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
+    Path("kubernetes.yaml").write_text(edit(manifest, "[raft]\n", "[raft]\n    probation = 3\n"), encoding="utf-8")
+    site.cluster.shell(manual("zconsensus certs members") + manual("zconsensus bootstrap --config /etc"))
+    site.check(voters=3)
+    pod = site.cluster.pods["zconsensus-1"]
+    files = "/members:\n\n/tls:\nauthority.pem\ncertificate.pem\ncrl.pem\nkey.pem\n"
+    expect(pod.run("sh", "-c", "ls /tls /members"), files)
+    fetch(pod, "/metrics", "prometheus")
+
+
+def deploy_a_migration(site: Site, program: Path) -> None:
+    """Roll out a new image as a StatefulSet does. The migration runs once, and the other pods go on serving."""
+    text = edit(program.read_text(encoding="utf-8"), "\n@dataclass\nclass Counter(zc.Replicated):\n", MIGRATION)
+    for path in (program, Path(program.name)):  # the second is for zconsensus restore
+        path.write_text(text, encoding="utf-8")
+    site.most += 1000
+    migrated = site.least + 1000
+    for pod, old in reversed(list(site.cluster.pods.items())):
+        site.cluster.restart(pod)
+        expect(old.wait(), 0)
+        site.cluster.wait_for("readinessProbe")
+        site.add("zconsensus-0")
+    site.check(voters=3)
+    expect(site.least > migrated, True)
+
+
+def grow(site: Site) -> None:
+    """Add two pods. The second time, their names are those of removed members."""
+    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
+    [third] = re.findall(r".*id = 3,.*\n", manifest)
+    entries = (edit(third, "id = 3", f"id = {n + 1}").replace("zconsensus-2", f"zconsensus-{n}") for n in (2, 3, 4))
+    manifest = edit(edit(manifest, third, "".join(entries)), "replicas: 3", "replicas: 5")
+    Path("kubernetes.yaml").write_text(manifest, encoding="utf-8")
+    certificates = edit(manual("zconsensus certs members"), "-0 zconsensus-1 zconsensus-2;", "-3 zconsensus-4;")
+    apply, add = manual("member add").split("\n", 1)
+    site.cluster.shell(certificates + apply)
+    site.cluster.wait_for("livenessProbe")
+    site.cluster.shell(add + edit(add, "zconsensus-3", "zconsensus-4"))
+    site.check(voters=5)
+
+
+def shrink(site: Site) -> None:
+    """Remove two pods. A web server ends with the exit code of its node, although it is process 1."""
+    steps = manual("member remove")
+    remove, rest = edit(edit(steps, "zconsensus-3", "zconsensus-4"), "replicas=3", "replicas=4").split("\n", 1)
+    site.cluster.shell(remove)
+    expect(site.cluster.pods["zconsensus-4"].wait(), 8)
+    site.cluster.shell(rest + steps)
+    site.check(voters=3)
+
+
+def lose_all_volumes(site: Site) -> None:
+    """The pods wait, and serve nothing, until a backup is restored."""
+    cluster = site.cluster
+    until(lambda: cluster.shell(manual("zconsensus backup -")))
+    saved = site.least, site.most
+    site.add("zconsensus-0")  # this one is lost
+
+    cluster.lose_volumes(*cluster.pods)
+    cluster.wait_for("livenessProbe")
+    until(lambda: expect(refusal(lambda: site.request("zconsensus-0", "POST")), 503))
+    for pod in cluster.pods:
+        expect(refusal(partial(cluster.probe, pod, "readinessProbe")), 503)
+        expect(json.loads(fetch(cluster.pods[pod], "/v1/status", "operator"))["cluster_id"], "")
+
+    steps = edit(manual("zconsensus restore"), "0 1 2", "0 1 2 3 4")
+    more = (f"--member {n + 1}=zconsensus-{n}.members:7001,zconsensus-{n}.members:8001,zconsensus-{n}" for n in (3, 4))
+    steps = edit(steps, "--yes", f"--yes --application fastapi_counter:Counter {' '.join(more)}")
+    cluster.shell(edit(steps, "zconsensus-1 zconsensus-2", "zconsensus-1 zconsensus-2 zconsensus-3 zconsensus-4"))
+    site.least, site.most = saved
+    site.check(voters=5)
+
+
+def refusal(request: Callable[[], object]) -> int | None:
+    """Return the HTTP status with which a request fails, or None if it succeeds."""
+    try:
+        request()
+    except urllib.error.HTTPError as error:
+        return error.code
+    return None
+
+
+def fetch(machine: Machine, path: str, client: str) -> bytes:
+    """Call a pod's node as Prometheus does, by address and without checking the host name."""
+    context = ssl.create_default_context(cafile="members/zconsensus-0/authority.pem")
+    context.check_hostname = False
+    token = Path("tokens", client).read_text(encoding="ascii").strip()
+    request = urllib.request.Request(f"https://{machine.address}:8001{path}")
+    request.add_header("Authorization", f"Bearer {token}")
+    with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT, context=context) as response:
+        return bytes(response.read())
+
+
+def main() -> None:
+    """Make the image, then deploy clusters."""
+    with tempfile.TemporaryDirectory() as directory:
+        image = Image(Path(directory, "root"), DEPLOY / "Containerfile")
+        site = image.extended(DEPLOY / "Containerfile.fastapi")
+        private_network()
+        for scenario, used in ((compose, image), (kubernetes, site), (systemd, image)):
+            print(f"\n--- {scenario.__doc__}", flush=True)
+            path_on_host = Path(directory, scenario.__name__)
+            path_on_host.mkdir()
+            os.chdir(path_on_host)
+            try:
+                scenario(used)
+            finally:
+                kill_machines()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,289 @@
+"""Upgrades a cluster of each kind from the former minor version, and rolls it back, under load from both versions.
+
+``python -m tests.acceptance.upgrade FORMER_CHECKOUT [--began-on OLDER_CHECKOUT]``
+"""
+
+from __future__ import annotations
+
+import argparse
+import atexit
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from tests import ROOT
+from tests.kits.real_nodes.local_cluster import LocalCluster
+from tests.kits.system import ClusterFailed
+from zlayer_consensus.errors import ExitCode
+from zlayer_consensus.raft import TOOLKIT_LEVEL
+
+from . import _ledger, _ledger_models
+from ._harness import Harness, run_scenario
+from ._monitor import Violation
+
+CURRENT = ROOT
+# A member that restarts has often missed enough to need a snapshot.
+RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5, "probation": 2}
+# What the old members have in flight at a takeover is a matter of chance.
+TAKEOVERS = 5
+ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
+REFUSAL = "start the version that the other members run"
+TOO_OLD = "the cluster is too old"
+
+
+class MixedCluster(LocalCluster):
+    """A cluster whose members can run different checkouts."""
+
+    older: Path | None = None
+    """The checkout before the former one, if the cluster begins on it."""
+
+    def choose(self, checkout: Path, hold: bool = False) -> dict[str, str]:
+        """Set the code and ``hold_feature_levels`` of the members that start next, and return their environment."""
+        settings = {"ZCONSENSUS_RAFT__HOLD_FEATURE_LEVELS": "true"} if hold else {}
+        self._environment = {**os.environ, **settings, "PYTHONPATH": f"{checkout}{os.pathsep}{self.directory}"}
+        return dict(self._environment)
+
+
+class Upgrade:
+    """The procedure of ``docs/howto/running.rst``, for one of the kinds of ``_ledger``."""
+
+    def __init__(self, harness: Harness, kind: str, former: Path, older: Path | None) -> None:
+        assert isinstance(harness.cluster, MixedCluster)
+        self.harness, self.cluster, self.kind, self.former = harness, harness.cluster, kind, former
+        self.cluster.older = older
+        self.is_class = kind in ("fields", "sqlite")
+        self.module = Path(self.cluster.directory, "ledger.py")
+        self.clients: dict[Path, subprocess.Popen[bytes]] = {}
+        """By the file with their output."""
+
+    async def run(self) -> None:
+        shutil.copy(_ledger.__file__, self.module)
+        shutil.copy(_ledger_models.__file__, self.module.parent)
+        self.cluster.choose(self.cluster.older or self.former)
+        await self.harness.start()
+        self.start_client("former", self.former)
+        if self.cluster.older:
+            await self.upgrade_to_former(self.cluster.older)
+        self.start_client("current", CURRENT)
+        await self.roll_forth_and_back()
+        for client in self.clients.values():
+            client.kill()
+            client.wait()
+        await self.check_contents()
+        self.check_logs()
+
+    def start_client(self, name: str, checkout: Path) -> None:
+        path = Path(self.cluster.directory, f"{name}-client.txt")
+        self.clients[path] = self.spawn(checkout, path, "ledger", self.kind, name, *self.addresses)
+
+    def spawn(self, checkout: Path, path: Path, *command: str) -> subprocess.Popen[bytes]:
+        """Run a module with the code of a checkout, and its output in a file."""
+        environment = self.cluster.choose(checkout)
+        with path.open("wb") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-m", *command], env=environment, cwd=path.parent, stdout=output, stderr=output
+            )
+        atexit.register(process.kill)
+        return process
+
+    @property
+    def addresses(self) -> list[str]:
+        return [node.client_address for node in self.cluster.nodes.values()]
+
+    async def upgrade_to_former(self, older: Path) -> None:
+        """Check that the former version cannot be skipped, and that an attempt does no harm."""
+        await self.wait_for_clients()
+        await self.check_refusal(CURRENT, TOO_OLD)
+        await self.replace(older, 3)
+        await self.replace(self.former, 1, 2, 3)
+        await self.check_state("upgraded to the former version")
+
+    async def upgrade_first_member(self) -> None:
+        """Let the first new member of a class take over, while programs at both old members make bursts of calls."""
+        await self.harness.stop([1])
+        await self.wait_for_clients()  # an old member may have to take over again
+        with self.module.open("a") as module:
+            module.write("# This makes a new release for each takeover.\n")
+        async with self.bursts(2, 3):
+            await self.replace(CURRENT, 1)
+            release = (await self.harness.monitor.status(1))["release"]
+            if await self.harness.leader() != 1 or not release["number"] == release["leading"] > 1:
+                raise Violation(f"the first new member has not taken over: {release}")
+        self.harness.report(f"{self.kind}: the first new member has taken over under bursts")
+
+    @asynccontextmanager
+    async def bursts(self, *nodes: int) -> AsyncIterator[None]:
+        """Let some nodes of a class make bursts of calls. Each has to complete some before and after."""
+        switch = self.module.with_name(_ledger.BURSTS)
+        files = [switch.with_name(f"{switch.name}-{each}") for each in nodes if self.is_class]
+
+        async def wait_for_bursts() -> None:
+            goals = {each: each.stat().st_size + 4 for each in files}
+            await self.harness.until(lambda: all(each.stat().st_size >= goals[each] for each in files), "bursts")
+
+        for each in (*files, switch):
+            each.touch()
+        await wait_for_bursts()
+        yield
+        await wait_for_bursts()
+        switch.unlink()
+        await self.harness.until(lambda: all(each.read_text().endswith("0") for each in files), "the last bursts")
+        await self.wait_for_clients()  # the entry that drops the last replies can still be on its way
+        for each in files:
+            each.unlink()
+
+    async def roll_forth_and_back(self) -> None:
+        if self.is_class:
+            for _ in range(TAKEOVERS):
+                await self.upgrade_first_member()
+        else:
+            await self.replace(CURRENT, 1)
+        await self.replace(CURRENT, 2)
+        await self.check_state("mixed, with a current leader", leader=1)
+        if self.is_class:
+            # The upgrade has made a new release of the class, and only a still newer one can take the lead from it.
+            self.module.write_text(self.module.read_text("utf-8").replace("@zc.query", ANOTHER_QUERY), "utf-8")
+            await self.replace(self.former, 3)
+        async with self.bursts(1, 2):
+            await self.check_state("mixed, with a former leader", leader=3)
+        await self.replace(self.former, 2, 1)
+        await self.check_state("rolled back")
+        await self.replace(CURRENT, 1, hold=True)
+        await self.replace(CURRENT, 2, 3)
+        await self.check_state("upgraded, with held levels", leader=2)
+        await self.replace(self.former, 3, 2, 1)
+        await self.check_state("rolled back")
+        await self.replace(CURRENT, 1, 2, 3)
+        await self.check_state("upgraded", has_risen=True)
+        await self.check_refusal(self.former, REFUSAL)
+        await self.replace(CURRENT, 3)
+        await self.check_state("upgraded again", leader=3, has_risen=True)
+
+    async def check_refusal(self, checkout: Path, reason: str) -> None:
+        """Check that node 3 does not start with a checkout."""
+        await self.harness.stop([3])
+        self.cluster.choose(checkout)
+        self.harness.restart([3])
+        code, line = await self.harness.wait_for_exit(3), self.cluster.nodes[3].last_log_line()
+        if code != ExitCode.OUTDATED or reason not in line:
+            raise Violation(f"{checkout} should refuse the cluster, but has ended with code {code}: {line}")
+        self.harness.report(f"{self.kind}: {checkout} refuses: {line}")
+
+    async def replace(self, checkout: Path, *nodes: int, hold: bool = False) -> None:
+        """Restart members with a checkout, one at a time."""
+        for node_id in nodes:
+            await self.harness.stop({node_id} & set(self.harness.running))
+            self.cluster.choose(checkout, hold)
+            self.harness.restart([node_id])
+            await self.zconsensus(checkout, "status", "--wait")
+            level = (await self.harness.monitor.status(node_id))["toolkit_level"]
+            if level != TOOLKIT_LEVEL - [CURRENT, self.former, self.cluster.older].index(checkout):
+                raise ClusterFailed(f"node {node_id} should run {checkout}, but has the toolkit level {level}")
+
+    async def zconsensus(self, checkout: Path, *arguments: str) -> None:
+        """Run a command of a checkout, which has to succeed."""
+        path, endpoints = Path(self.cluster.directory, "command.txt"), ",".join(self.addresses)
+        process = self.spawn(checkout, path, "zlayer_consensus.cli", *arguments, "--endpoints", endpoints)
+        await self.harness.until(lambda: process.poll() is not None, " ".join(arguments))
+        if process.returncode:
+            raise ClusterFailed(f"{' '.join(arguments)} has exited with {process.returncode}: {path.read_text()}")
+
+    async def check_state(self, name: str, leader: int | None = None, has_risen: bool = False) -> None:
+        """Check that both clients are served, by ``leader`` if one is given, and that members agree on their state."""
+        if leader not in (None, await self.harness.leader()):
+            await self.zconsensus(CURRENT, "transfer", str(leader))
+        await self.wait_for_clients()
+        if leader not in (None, leading := await self.harness.leader()):
+            raise Violation(f"{name}: node {leader} has not kept the lead")
+        index = (await self.harness.monitor.status(leading))["commit_index"]
+        for node_id in self.cluster.nodes:
+            while (status := await self.harness.monitor.status(node_id))["digest"]["agreed"] <= index:
+                if status["digest"]["alarms"]:
+                    raise Violation(f"{name}: members differ: {status['digest']}")
+                await self.harness.sleep(0.1)
+            if status["cluster_toolkit_level"] != (TOOLKIT_LEVEL if has_risen else TOOLKIT_LEVEL - 1):
+                raise Violation(f"{name}: node {node_id} works at the level {status['cluster_toolkit_level']}")
+        self.harness.report(f"{self.kind}, {name}: the members agree after entry {index}")
+
+    async def wait_for_clients(self) -> None:
+        """Wait until each client has made ten more writes."""
+        for path, client in self.clients.items():
+            goal = path.read_bytes().count(b"\n") + 10
+            while path.read_bytes().count(b"\n") < goal:
+                if client.poll() is not None:
+                    raise Violation(f"a call has failed; see {path}")
+                await self.harness.sleep(0.05)
+
+    async def check_contents(self) -> None:
+        """Compare what the clients have seen with what each member has."""
+        calls: list[list[Any]] = []
+        for path, checkout in zip(self.clients, (self.former, CURRENT), strict=True):
+            package, *lines = map(json.loads, path.read_text("utf-8").splitlines())
+            if Path(package).parents[1] != checkout:
+                raise ClusterFailed(f"the client of {path} has imported {package}")
+            calls += lines
+        await self.harness.sleep(1)  # a killed client may have left a write under way
+        contents = []
+        for address in self.addresses:
+            ledger = _ledger.Ledger(self.kind, [address], discover=False)
+            with ledger.client:
+                contents.append(Counter(ledger.items(limit=50_000)[1]))
+        check_history(calls, contents)
+        self.harness.report(f"{self.kind}, writes: {dict(Counter(outcome for _, outcome, *_ in calls))}")
+
+    def check_logs(self) -> None:
+        self.harness.check_logs(besides=[3])
+        for node in self.cluster.nodes.values():
+            for line in Path(node.log_path).read_text("utf-8").splitlines():
+                is_expected = node.node_id == 3 and (REFUSAL in line or TOO_OLD in line)
+                if re.search("#(error|critical)]", line) and not is_expected:
+                    raise Violation(f"{node.log_path}: {line}")
+
+
+def check_history(calls: list[list[Any]], contents: list[Counter[str]]) -> None:
+    """Check the lines that the clients have printed against each other, and against the items of each member."""
+    final = contents[0]
+    if any(each != final for each in contents):
+        raise Violation(f"the members have different items: {[each.total() for each in contents]}")
+    for item, outcome, written_at, size, _ in calls:
+        if final[item] not in {"acknowledged": [1], "failed": [0], "unknown": [0, 1]}[outcome]:
+            raise Violation(f"the write of {item} is {outcome}, but has taken effect {final[item]} times")
+        acknowledged = sum(each[1] == "acknowledged" and each[2] <= written_at for each in calls)
+        seen = max((each[3] for each in calls if each[4] < written_at), default=0)
+        if not max(acknowledged, seen) <= size <= final.total():
+            raise Violation(f"the read after {item} has {size} items; {acknowledged} were written, and {seen} read")
+
+
+def main() -> int:
+    """Run the scenario for one kind, or for two at a time, each in a process of its own."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("former", type=Path, help="a checkout of the former minor version")
+    parser.add_argument("--began-on", type=Path, help="a checkout of the version before that, to create the cluster")
+    parser.add_argument("--kind", choices=_ledger.KINDS, help="by default all")
+    options = parser.parse_args()
+    if options.kind is None:  # a reactor runs only once
+        command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--kind"]
+        with ThreadPoolExecutor(2) as pool:
+            return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in _ledger.KINDS)))))
+    older = options.began_on and options.began_on.resolve()
+    return run_scenario(
+        f"upgrade-{options.kind}",
+        lambda harness: Upgrade(harness, options.kind, options.former.resolve(), older).run(),
+        raft=RAFT,
+        deadline=900,
+        application=_ledger.KINDS[options.kind],
+        make_cluster=MixedCluster,
+    )
+
+
+if __name__ == "__main__":
+    sys.exit(main())
