@@ -12,7 +12,7 @@
 - ``raft``, ``storage``, ``network``: those three.
 - ``_http``, ``tls``, ``_access``: connections, certificates, rights and admission.
 - ``_calls``: the calls that all nodes and clients have, and their sessions and retries.
-- ``_config``, ``status``, ``errors``: settings, the status of a node, and all errors.
+- ``_config``, ``status``, ``errors``: the configuration file, the status of a node, and all errors.
 - ``_encoding``, ``_value_sizes``, ``_util``: serialization, the size of a value in memory, and small helpers.
 """
 

@@ -1,6 +1,6 @@
 """The public names. Each is loaded when it is first used."""
 
-from ._config.consensus import ConsensusConfig as ConsensusConfig
+from .raft import ConsensusConfig as ConsensusConfig
 from ._encoding.raft_types import declare_raft_types as declare_raft_types
 from ._encoding.raft_types import Query as Query
 from ._encoding.raft_types import RaftTypes as RaftTypes

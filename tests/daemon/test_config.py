@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.config_files import BOOTSTRAP, JOIN, parse
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus._config.file import ConfigFileError, Sources
 from zlayer_consensus._config.tables import NOT_IN_RAFT, StorageConfig
 from zlayer_consensus.daemon._assembly import initial_members

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from msgspec import Meta, structs
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.validation import U64, Rule, Since
 from zlayer_consensus.errors import (

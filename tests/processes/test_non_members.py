@@ -10,7 +10,7 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.defer import maybeDeferred
 from twisted.trial.unittest import TestCase
 
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import ClusterMismatch, InvalidMessage
 from zlayer_consensus.network import Envelope, HttpNetwork, raft_site
 from zlayer_consensus.network._http._headers import identity_headers

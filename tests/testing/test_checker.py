@@ -8,7 +8,7 @@ import attrs
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.network import SnapshotChunk, SnapshotChunkReply
 from zlayer_consensus.node._state_machine._versions import VersionedDeclaration
 from zlayer_consensus.raft import (

@@ -13,7 +13,6 @@ from typing import Any, Final, Generic, Self, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredList, DeferredQueue, race
 
-from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response, State
 from .._util.functions import with_fields_of
 from ..client import EndSignal
@@ -21,6 +20,7 @@ from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
 from ..network import ITransport
 from ..node import Application, Change, ConsensusNode, IEvaluatingMachine, InitialMember, Leadership, SnapshotRestored
+from ..raft import ConsensusConfig
 from ..replicated import ClassMachine
 from ..storage import FunctionStateMachine, ILogStore, IStateMachineStore
 from .methods import Attribute, bind

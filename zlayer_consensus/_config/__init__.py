@@ -1,5 +1,5 @@
-"""Settings, as far as several packages read them.
+"""The configuration file, which the daemon, the clients and the commands read.
 
 - ``file``, ``tables``: reading a configuration, and its keys.
-- ``consensus``, ``clients``, ``credentials``: the settings of Raft, the known clients, and certificates and tokens.
+- ``clients``, ``credentials``: the known clients, and certificates and tokens.
 """

@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Literal
 from msgspec import Meta, Struct, field
 
 from .._util.addresses import address_rule, name_rule
-from .consensus import DEFAULT_QUOTA, ConsensusConfig
+from ..raft import DEFAULT_QUOTA, ConsensusConfig
 
 _SECTOR = 512
 _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")

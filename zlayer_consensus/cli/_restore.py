@@ -13,11 +13,11 @@ from typing import Any, BinaryIO
 import click
 
 from .. import daemon  # which imports its modules when they are used
-from .._config.consensus import ConsensusConfig
 from .._util.addresses import address_rule, name_rule
 from .._util.sync import sync_directory_of
 from ..errors import ExitCode
 from ..node import InitialMember, application_of, encode_members, shapes_in
+from ..raft import ConsensusConfig
 from ..replicated import PendingTasks
 from ..storage import BackupDamage, BackupFile, NewMember, RealFileSystem, RestorePlan, restore_backup
 from ._application import import_application

@@ -23,13 +23,13 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource
 
 from .._access.admission import TimeBudget
-from .._config.consensus import ConsensusConfig
 from .._config.file import ConfigFileError
 from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from ..errors import ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
 from ..network import HttpNetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember, as_application
+from ..raft import ConsensusConfig
 from ..storage import (
     FileLogStore,
     FileStateMachine,

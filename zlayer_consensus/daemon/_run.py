@@ -7,10 +7,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .._config.consensus import ConsensusConfig
 from .._util.clock import install_monotonic_clock
 from .._util.functions import with_fields_of
 from ..node import Application, as_application
+from ..raft import ConsensusConfig
 from ._node_service import node_service
 
 if TYPE_CHECKING:

@@ -13,7 +13,6 @@ from twisted.internet.interfaces import IReactorThreads, IReactorTime
 from twisted.logger import Logger
 
 from .._access.admission import TimeBudget
-from .._config.consensus import ConsensusConfig
 from .._util.clock import monotonic
 from .._util.version import VERSION
 from ..errors import (
@@ -21,7 +20,7 @@ from ..errors import (
     NodeStopped,
 )
 from ..network import INetwork
-from ..raft import Membership, RaftCore
+from ..raft import ConsensusConfig, Membership, RaftCore
 from ..status import Status
 from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, verify_machine
 from ._application._application import Application

@@ -31,7 +31,7 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
 - ``_leader``, ``_replication``, ``_thrifty_replication``, ``_progress``: leading.
 - ``_reads``, ``_reconfiguration``, ``_elapsed``: read indexes, changes of membership, and the cluster time.
 - ``_membership``, ``_quorum``, ``_non_members``, ``_run_id``: who counts.
-- ``_log``, ``_messages``, ``_types``: the data.
+- ``_log``, ``_messages``, ``_types``, ``_config``: the data, and the settings.
 """
 
 from .._util.exports import lazy_exports

@@ -18,13 +18,13 @@ from zope.interface import implementer
 
 from .. import aio, blocking
 from .._calls.waiting import Event, wait
-from .._config.consensus import ConsensusConfig
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite
 from ..client import AsyncioLoop, ClusterCalls, Exchange, TreqDriver
 from ..client import Response as HttpResponse
 from ..errors import ClientClosed
 from ..node import Application, ConsensusNode
+from ..raft import ConsensusConfig
 from ._calls import WAIT_SECONDS
 from ._connections import Medium
 from ._sites import CLIENT, Endpoint, HttpSocket, client_site

@@ -13,10 +13,10 @@ from zope.interface import implementer
 
 from .._access.admission import TimeBudget
 from .._config.clients import Clients
-from .._config.consensus import ConsensusConfig
 from .._http import LimitedSite, SiteLimits, limited_site
 from ..daemon import Components, Listener, client_resource, make_host
 from ..node import Application, ConsensusNode
+from ..raft import ConsensusConfig
 from ._connections import Socket
 
 CLIENT: Final = IPv4Address("TCP", "10.0.0.1", 8000)

@@ -15,8 +15,7 @@ from typing import Any
 
 from tests.kits.raft.core_checks import Checks
 from tests.kits.raft.core_disk import Disk, Image
-from zlayer_consensus import raft
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig, raft
 from zlayer_consensus.raft import (
     AppendRequest,
     Effects,

@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.errors import ConsensusError, DomainError

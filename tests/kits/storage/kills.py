@@ -23,7 +23,7 @@ from twisted.internet.defer import Deferred, gatherResults
 
 from tests.kits.storage.crashes import make_log, make_machine_store
 from tests.kits.storage.real_disk import RealDisk
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, IFileSystem, RealFileSystem
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem

@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from tests.kits.raft.core_disk import recovered_state
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.raft import (
     AppendRequest,

@@ -11,7 +11,7 @@ from itertools import chain, combinations
 from typing import Any
 
 from tests.kits.raft.core_checks import is_quorum
-from zlayer_consensus._config.consensus import ConsensusConfig
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.raft import (
     AppendReply,
     AppendRequest,

@@ -21,9 +21,9 @@ from typing import TypeVar
 
 import click
 
-from ..._config.consensus import ConsensusConfig
 from ...blocking import KeyValueClient
 from ...errors import ExitCode
+from ...raft import ConsensusConfig
 from ._class import APPLICATION, show_class
 from ._local_cluster import (
     TIMEOUT,

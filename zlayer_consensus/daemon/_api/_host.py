@@ -14,11 +14,11 @@ from twisted.internet.interfaces import IReactorTime
 from ..._access.admission import Admission, RequestKind, TimeBudget
 from ..._access.rights import Principal
 from ..._config.clients import Clients
-from ..._config.consensus import ConsensusConfig
 from ..._encoding.raft_types import Request, Response, State
 from ..._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
 from ..._util.functions import check_has_run
 from ...node import Application, ConsensusNode, DetectedProblem
+from ...raft import ConsensusConfig
 from ...status import Status
 from ._clients._application import ApplicationCalls
 from ._clients._calls import CallHandler

@@ -10,10 +10,10 @@ import attrs
 from msgspec import UNSET
 from twisted.internet.endpoints import quoteStringArgument
 
-from ..._config.consensus import ConsensusConfig
 from ..._config.file import ConfigFileError, Sources, setting_variables
 from ..._util.addresses import address_rule
 from ...node import InitialMember
+from ...raft import ConsensusConfig
 from ._model import NodeConfig
 from ._parser import parse_config
 

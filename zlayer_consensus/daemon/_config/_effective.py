@@ -11,9 +11,8 @@ from typing import NamedTuple
 
 import attrs
 
-from ..._config.consensus import ConsensusConfig
 from ...node import decode_members
-from ...raft import default_name
+from ...raft import ConsensusConfig, default_name
 from ...storage import RealFileSystem, check_node, read_identity
 from ._model import NodeConfig
 

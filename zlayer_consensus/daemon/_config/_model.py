@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING
 import attrs
 
 from ..._config.clients import Clients
-from ..._config.consensus import ConsensusConfig
 from ..._config.file import ConfigFileError, Sources
 from ..._config.tables import BackupConfig, ConfiguredMember, LogConfig, StorageConfig
 from ..._util.addresses import is_loopback
+from ...raft import ConsensusConfig
 from ._advertised import is_for_this_machine
 
 if TYPE_CHECKING:

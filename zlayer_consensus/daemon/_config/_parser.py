@@ -17,7 +17,6 @@ import attrs
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from ..._config.consensus import ConsensusConfig
 from ..._config.credentials import client_tls_of, clients_of, peer_tls_of
 from ..._config.file import ConfigFileError, Sources, read_document, tables_of
 from ..._config.tables import (
@@ -32,7 +31,7 @@ from ..._config.tables import (
 )
 from ..._encoding.checked import InvalidValue, refuse_unknown
 from ...errors import ConfigError, StorageError
-from ...raft import default_name
+from ...raft import ConsensusConfig, default_name
 from ...storage import Identity, RealFileSystem, read_identity
 from ._advertised import is_for_this_machine, mismatch, remote_and_loopback
 from ._model import NodeConfig

@@ -7,8 +7,8 @@ from inspect import signature
 
 import msgspec
 
-from ..._config.consensus import ConsensusConfig
 from ..._config.tables import NOT_IN_RAFT, StorageConfig
+from ...raft import ConsensusConfig
 
 _SAMPLE_HEAD = """\
 # One node of a Raft cluster. Run it with: twistd -n --pidfile= zconsensus --config node.toml

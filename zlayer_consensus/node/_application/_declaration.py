@@ -6,11 +6,10 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from ..._config.consensus import DEFAULT_QUOTA, ConsensusConfig
 from ..._encoding import cbor
 from ..._util.addresses import name_rule
 from ...errors import ConfigError, TypesChanged, WrongApplication
-from ...raft import TOOLKIT_LEVEL, FeatureLevels, Membership
+from ...raft import DEFAULT_QUOTA, TOOLKIT_LEVEL, ConsensusConfig, FeatureLevels, Membership
 from ._application import Application
 
 _MAX_SCHEMA_BYTES = 64 << 10

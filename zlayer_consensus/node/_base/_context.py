@@ -9,7 +9,7 @@ import attrs
 from twisted.logger import Logger
 
 from ..._access.admission import TimeBudget
-from ..._config.consensus import ConsensusConfig
+from ...raft import ConsensusConfig
 from .._application._declaration import Declaration
 from ._events import RecentEvents
 from ._lifecycle import Lifecycle

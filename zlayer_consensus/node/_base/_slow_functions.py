@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from typing import Final
 
-from ..._config.consensus import ConsensusConfig
+from ...raft import ConsensusConfig
 from ._background import name_of
 from ._lifecycle import Lifecycle
 from ._problems import SLOW_FUNCTION, DetectedProblem

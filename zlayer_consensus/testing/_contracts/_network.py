@@ -10,7 +10,6 @@ from twisted.internet.task import deferLater
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
-from ..._config.consensus import ConsensusConfig
 from ...errors import (
     ClusterMismatch,
     ConsensusError,
@@ -65,6 +64,7 @@ from ...raft import (
     NO_LOG,
     AppendReply,
     AppendRequest,
+    ConsensusConfig,
     Entry,
     EntryKind,
     HeartbeatReply,

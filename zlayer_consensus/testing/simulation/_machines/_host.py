@@ -11,10 +11,10 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...._config.consensus import ConsensusConfig
 from ....errors import DomainError
 from ....kv import KeyValueMachine
 from ....node import Application, ChunkSizes, ConsensusNode, InitialMember
+from ....raft import ConsensusConfig
 from ....storage import FileLogStore, FileStateMachine, IExecutor, InlineExecutor
 from ..._memory_network import MemoryNetwork
 from ..._node_internals import NodeInternals, SimulatedNode

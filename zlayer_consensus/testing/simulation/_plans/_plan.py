@@ -8,9 +8,9 @@ from typing import Any, Literal
 
 import attrs
 
-from ...._config.consensus import ConsensusConfig
 from ....kv import BLOCK_ITEMS, MIN_TTL
 from ....node import ChunkSizes
+from ....raft import ConsensusConfig
 
 BUFFER_BYTES = 256 << 10
 """The default of :class:`~zlayer_consensus.storage.FileStateMachine`."""

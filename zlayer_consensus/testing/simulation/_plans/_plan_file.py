@@ -10,7 +10,7 @@ import attrs
 from cattrs import Converter, transform_error
 from cattrs.v import format_exception
 
-from ...._config.consensus import ConsensusConfig
+from ....raft import ConsensusConfig
 from ._plan import Plan
 
 _FORMAT = 1
