@@ -152,6 +152,19 @@ class CommandImportTests(SynchronousTestCase):
 
 
 class ApplicationImportTests(SynchronousTestCase):
+    def test_node_with_a_state_machine_imports_nothing_of_classes_sqlite_or_the_store(self) -> None:
+        folder = ROOT / "examples" / "toolkit"
+        printed = run_python(
+            "import atexit, runpy\n"
+            f"sys.path.insert(0, {str(folder)!r})\n"
+            "atexit.register(lambda: print(*sys.modules))\n"
+            f"runpy.run_path({str(folder / 'one_node.py')!r}, run_name='__main__')\n"
+        )
+        loaded = set(printed.split())
+        self.assertIn("zlayer_consensus.node._state_machine._processor", loaded)
+        unwanted = {f"zlayer_consensus.{name}" for name in ("node._classes", "replicated", "sqlite", "kv")}
+        self.assertEqual(loaded & unwanted, set())
+
     def test_node_and_client_of_another_application_import_nothing_of_the_store(self) -> None:
         printed = run_python(
             "import runpy, sys, tempfile\n"

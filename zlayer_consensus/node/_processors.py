@@ -1,4 +1,7 @@
-"""Chooses how commands are executed. No other module of the node knows the kind of its application."""
+"""Chooses how commands are executed. No other module of the node knows the kind of its application.
+
+The code for classes is imported only when it is needed, so a node with a state machine never loads it.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,7 @@ from ..storage import ILogStore, IStateMachine, ThreadExecutor
 from ._application._application import Application
 from ._application._declaration import Declaration
 from ._base._context import NodeContext
-from ._classes._interfaces import IEvaluatingMachine
-from ._classes._processor import EvaluatingProcessor, class_declaration
+from ._execution._evaluating_machine import IEvaluatingMachine
 from ._execution._processor import CommandProcessor
 from ._processor_parts import ProcessorParts
 from ._state_machine._processor import StateMachineProcessor
@@ -25,6 +27,8 @@ from ._state_machine._versions import VersionedDeclaration
 def declaration_of(application: Application, machine: IStateMachine) -> Declaration:
     """Return what an application declares to its cluster; see :class:`Declaration` for the errors."""
     if IEvaluatingMachine.providedBy(machine):
+        from ._classes._processor import class_declaration
+
         return class_declaration(application, IEvaluatingMachine(machine))
     return VersionedDeclaration(application, machine)
 
@@ -40,6 +44,8 @@ async def choose_processor(
 ) -> tuple[Callable[[ProcessorParts], CommandProcessor], RecoveredState]:
     """Return the function that makes the processor, and the state from which the core starts."""
     if IEvaluatingMachine.providedBy(machine):
+        from ._classes._processor import EvaluatingProcessor
+
         return partial(EvaluatingProcessor, node), start
     expected = None
     if node.config.digest_interval and (kind := node.declaration.digest_kind):

@@ -2,7 +2,7 @@
 
 ``docs/internals/evaluation.rst`` has the rules.
 
-- ``_processor``, ``_interfaces``, ``_problems``: the processor, its contract with the state machine, and its problems.
+- ``_processor``, ``_problems``: the processor, and its problems.
 - ``_backlog``, ``_evaluator``, ``_leader_draft``, ``_batch``: at the leader, from waiting commands to entries.
 - ``_entry``, ``_applying``: those entries, and how every member applies them and builds its indexes.
 - ``_queries``, ``_tasks``: queries, which wait in a backlog, too; and tasks.

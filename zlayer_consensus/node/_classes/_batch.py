@@ -13,12 +13,12 @@ from ..._encoding.plain import TooLarge
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, OutOfSpace, StorageFull, UnknownCall
 from ...raft import EntryKind, NewEntry
 from ...storage import ApplyContext
+from .._execution._evaluating_machine import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 from .._execution._method_counts import SLOW_SECONDS
 from .._execution._proposal import MAX_FREEING_BYTES
 from .._execution._replies import kept_failure, kept_refusal, kept_result
 from .._execution._runner import Job, still_running_error
 from ._entry import MAX_ENTRY_BYTES, Evaluated, EvaluatedKind, SharedCall, encode_calls, next_checksum
-from ._interfaces import ChangesTooLarge, Evaluation, IDraft, IStoredCall
 
 _OVERHEAD: Final = len(Evaluated(0, 0, b"", kept_result(b"")).encode())
 SLICE_SECONDS: Final = 0.025

@@ -15,6 +15,7 @@ from ...raft import NewEntry
 from ...storage import ApplyContext
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
+from .._execution._evaluating_machine import Evaluation, IEvaluatingMachine
 from .._execution._method_counts import SLOW_SECONDS
 from .._execution._proposal import Proposal
 from .._execution._replies import describe
@@ -24,7 +25,6 @@ from .._state._disk_space import RESERVE_BATCH_BYTES, SPACE_RETRY_SECONDS
 from ._applying import DECODED_PER_TURN
 from ._backlog import TASK_COMMANDS, CommandBacklog
 from ._batch import SLICE_SECONDS, Batch, Call, CallOutcome
-from ._interfaces import Evaluation, IEvaluatingMachine
 from ._leader_draft import LeaderDraft
 from ._releases import Releases
 from ._takeover import FULL_SECONDS, Takeover

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from ...status import ReleaseStatus
-from ._interfaces import Sample
+from .._execution._evaluating_machine import Sample
 
 LEAST_SHARE: Final = 0.01
 _FIRST_CALLS, _FREQUENT_SHARE = 5, 0.3

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from ...raft import NO_LOG, LogId, NewEntry
 from ...storage import ApplyContext
 from .._base._context import NodeContext, Part
+from .._execution._evaluating_machine import IDraft, IEvaluatingMachine
 from .._execution._proposal import Proposal
 from .._processor_parts import ProcessorParts
-from ._interfaces import IDraft, IEvaluatingMachine
 
 
 class _Pending(NamedTuple):

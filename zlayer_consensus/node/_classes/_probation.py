@@ -15,10 +15,10 @@ from ...errors import DomainError, StorageFull, UnknownCall
 from ...raft import RaftCore
 from ...status import ReleaseStatus
 from .._base._context import NodeContext, Part
+from .._execution._evaluating_machine import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 from .._execution._replies import call_failed, describe
 from .._execution._runner import still_running_error
 from ._failure_shares import LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
-from ._interfaces import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 
 _MAX_HANDOVERS: Final = 3
 _KEPT_TRIALS: Final = 50

@@ -19,12 +19,12 @@ from .._base._deadlines import Deadlines
 from .._base._lifecycle import end_all
 from .._base._problems import TOO_MANY_QUERIES, ProblemKind
 from .._execution._backlog import Backlog
+from .._execution._evaluating_machine import QUERY_THREADS, PausingQuery, ThreadedQuery
 from .._execution._method_counts import SLOW_SECONDS, MethodCounts
 from .._execution._queries import QueryCall
 from .._execution._runner import Job, Runner, still_running_error, time_limit_error
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._pauses import ApplyPauses
-from ._interfaces import QUERY_THREADS, PausingQuery, ThreadedQuery
 
 _BATCH_SECONDS: Final = 0.004
 """After so long, the queries of a database that have not started leave their batch."""

@@ -19,11 +19,11 @@ from ...status import ReleaseStatus, Status
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import DetectedProblem
+from .._execution._evaluating_machine import IEvaluatingMachine
 from .._execution._method_counts import traceback_of
 from .._execution._processor import OwnRelease
 from .._execution._replies import describe
 from .._processor_parts import ProcessorParts
-from ._interfaces import IEvaluatingMachine
 from ._probation import Probation
 from ._problems import (
     DATABASE_DAMAGED,

@@ -8,10 +8,10 @@ from typing import Final
 from ...raft import NewEntry
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
+from .._execution._evaluating_machine import Evaluation, IDraft, IEvaluatingMachine
 from .._execution._runner import Job, Runner
 from .._processor_parts import ProcessorParts
 from ._entry import TAKEOVER, VERDICT, Evaluated, EvaluatedKind, next_checksum
-from ._interfaces import Evaluation, IDraft, IEvaluatingMachine
 from ._leader_draft import LeaderDraft
 from ._releases import Releases
 

@@ -19,10 +19,10 @@ from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._base._problems import DetectedProblem
 from .._base._workers import Worker
+from .._execution._evaluating_machine import IEvaluatingMachine, InvalidTaskResult, ITask
 from .._execution._method_counts import log_dropped_call, traceback_of
 from .._execution._proposal import MAX_FREEING_BYTES
 from .._state._applied import AppliedState
-from ._interfaces import IEvaluatingMachine, InvalidTaskResult, ITask
 from ._problems import TASK_HANGS, TASKS_LATE
 from ._releases import Releases
 
