@@ -151,6 +151,16 @@ class CommandImportTests(SynchronousTestCase):
         self.assertEqual([name for name in node_only if f"zlayer_consensus.{name}" in loaded], [])
 
 
+class ArchitectureTests(SynchronousTestCase):
+    def test_paths_and_classes_that_the_architecture_names_exist(self) -> None:
+        text = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
+        paths = re.findall(r"[`(](\w+/[\w/.-]+)[`)]", text)
+        self.assertEqual([each for each in paths if not (ROOT / each).exists() and not (PACKAGE / each).exists()], [])
+        nodes = [node for tree in modules(PACKAGE).values() for node in tree.body]
+        classes = {node.name for node in nodes if isinstance(node, ast.ClassDef)} | {"FakeNode", "LoopingCall"}
+        self.assertEqual(set(re.findall(r"`([A-Z][a-z]\w+)[`.]", text)) - classes, set())
+
+
 class ApplicationImportTests(SynchronousTestCase):
     def test_node_with_a_state_machine_imports_nothing_of_classes_sqlite_or_the_store(self) -> None:
         folder = ROOT / "examples" / "toolkit"
