@@ -22,6 +22,7 @@ async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T
     """
     if request.getHeader(_HEADER) != b"yes":
         return await waiting
+    timer: Any
 
     def report(before: str) -> None:
         nonlocal timer
@@ -34,7 +35,7 @@ async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T
                 request.setHeader(name, value)
         request.write(f"node {node.node_id} {progress}\n".encode())
 
-    timer: Any = node.clock.callLater(_INTERVAL, report, node.serving.snapshot_progress)
+    timer = node.clock.callLater(_INTERVAL, report, node.serving.snapshot_progress)
     try:
         return await waiting
     finally:
