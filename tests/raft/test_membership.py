@@ -123,6 +123,18 @@ class RefusedChangeTests(TestCase):
         cluster.settle()
         self.assertIn("promote", leader.done)
 
+    def test_learner_with_a_full_disk_is_promoted_only_once_it_has_space(self) -> None:
+        """As a voter, it would raise the quorum without helping to reach it."""
+        cluster, leader = elected_cluster(3, 4)
+        cluster[4].input("space", True)
+        cluster.advance(1.0)
+        self.assertEqual(self.refused(leader, voters(1, 2, 3, 4)), "not_caught_up")
+        cluster[4].input("space", False)
+        cluster.advance(1.0)
+        leader.change("promote", voters(1, 2, 3, 4))
+        cluster.settle()
+        self.assertIn("promote", leader.done)
+
     def test_single_voter_refuses_to_promote_an_unreachable_learner_and_stays_writable(self) -> None:
         """With the learner as a second voter, every commit would need its acknowledgement (H-44)."""
         cluster, leader = elected_cluster(1)

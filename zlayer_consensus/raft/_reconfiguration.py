@@ -54,7 +54,7 @@ def _checked(s: State, leader: LeaderState, change: MembershipChange) -> Members
     if isinstance(change, ChangeVoters):
         for node_id in sorted(change.voters - s.membership.voters):
             if not _caught_up(s, leader, node_id):
-                detail = f"node {node_id} lacks too much of the log, or does not respond"
+                detail = f"node {node_id} lacks too much of the log, has a full disk, or does not respond"
                 raise MembershipRefused("not_caught_up", detail)
         answering = {peer for peer in live_peers(s, leader) if not leader.peers[peer].missed}
         live = (answering | {s.node_id}) & change.voters
@@ -90,6 +90,7 @@ def _caught_up(s: State, leader: LeaderState, node_id: int) -> bool:
         p is not None
         and is_live(s, p)
         and not p.missed
+        and not p.full  # it would raise the quorum without helping to reach it
         and p.state is ProgressState.REPLICATE
         and p.match_index + s.config.replication_lag_threshold >= s.log.last.index
     )
