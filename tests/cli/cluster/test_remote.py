@@ -666,15 +666,17 @@ class AdviceTests(RemoteTestCase):
                 found = self.run_program("member", "add", 5, "10.0.0.5:7000", exit_code=14)
             self.assertIn("start the node first", found.stderr)
 
-    def add_slowly(self, percents: list[int], *options: object, exit_code: int = 0) -> Result:
-        """Add a member, while one request after another times out. Meanwhile the member receives a snapshot."""
+    def add_slowly(
+        self, numbers: list[int], *options: object, exit_code: int = 0, reason: str = "it has received {} %"
+    ) -> Result:
+        """Add a member, while one request after another times out. Meanwhile the member says why it is not ready."""
         add = self.node.add_member
 
         def add_member(*arguments: Any, timeout: float, **others: Any) -> Deferred[Any]:
             adding = add(*arguments, **others)
-            if not percents:
+            if not numbers:
                 return adding
-            self.node.statuses[4] = Status(node_id=4, not_ready=f"it has received {percents.pop(0)} %")
+            self.node.statuses[4] = Status(node_id=4, not_ready=reason.format(numbers.pop(0)))
             clock.advance(timeout)
             return fail(OutcomeUnknown("node 4 will be promoted"))
 
@@ -698,6 +700,11 @@ class AdviceTests(RemoteTestCase):
 
     def test_member_add_ends_when_the_member_makes_no_progress(self) -> None:
         self.assertIn("node 4 will be promoted", self.add_slowly([40, 40], exit_code=14).stderr)
+
+    def test_member_add_ends_when_the_member_only_falls_further_behind(self) -> None:
+        reason = "it has not applied the last {} entries that the cluster has committed"
+        self.add_slowly(lags := [100, 200, 300], exit_code=14, reason=reason)
+        self.assertEqual(lags, [300])
 
     def test_member_add_ends_at_its_timeout_in_spite_of_progress(self) -> None:
         self.add_slowly(percents := [10, 20, 30, 40], "--timeout", 700, exit_code=14)

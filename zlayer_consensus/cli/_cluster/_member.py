@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -137,7 +138,7 @@ async def _while_catching_up(
             if not started + 0.9 * LONG_TIMEOUT <= clock.seconds() < end - 1:  # it has ended for another reason
                 raise
             before, progress = progress, await _progress_of(client, wanted)
-            if progress is None or progress == before:
+            if progress is None or (before and _steps(progress) == _steps(before)):
                 raise
             out.note(f"node {wanted} still catches up: {progress[0]}")
 
@@ -149,6 +150,12 @@ async def _progress_of(client: ClusterClient, wanted: int | str) -> tuple[str, i
             if wanted in (each.node_id, each.name) and each.status and not each.silence:
                 return each.status.not_ready, each.status.last_applied
     return None
+
+
+def _steps(progress: tuple[str, int]) -> tuple[list[str], int]:
+    """Return the received share of a snapshot, and the applied index. A lag also changes if a member is stuck."""
+    reason, applied = progress
+    return re.findall(r"\d+ %", reason), applied
 
 
 async def _with_progress(
