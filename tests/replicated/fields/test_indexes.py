@@ -19,6 +19,7 @@ from pydantic import BaseModel
 import zlayer_consensus as zc
 from zlayer_consensus._calls.read_sets import ReadSet
 from zlayer_consensus.replicated import _index
+from zlayer_consensus.replicated._fields import _indexes
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 from ._kit import CONTEXT, Member, Scripted, execute
@@ -205,6 +206,29 @@ def test_index_on_a_new_attribute_finds_old_items_by_its_default() -> None:
     new.apply(old.latest)
     new.lead()
     assert new.run("self.items[3] = self.ITEM(9, 4); r = list(self.find(3))") == "[1, 2]"
+
+
+def test_index_is_built_from_small_batches_after_a_start_and_after_a_new_shape(monkeypatch: Any) -> None:
+    """One item at a time takes twice as long, and all at once take many times the memory of the field."""
+    old = Member(_with_value(int, ("level", int, 3), by="level"))
+    old.run("self.items.update({key: self.ITEM(key) for key in range(1000)})")
+    sizes: list[int] = []
+
+    def decoded(items: list[bytes], original: Any = _indexes._decoded) -> Any:
+        sizes.append(len(items))
+        return original(items)
+
+    monkeypatch.setattr(_indexes, "_decoded", decoded)
+    started = Member(old.cls, old, leads=False)
+    while started.machine.count_unindexed():
+        started.machine.build_indexes()
+    assert sizes == [100] * 10
+
+    migrations = {"level": lambda data: None}
+    new = Member(_with_value(int, ("level", int, 4), by="level", migrations=migrations), old)
+    sizes.clear()
+    started.apply(new.latest)
+    assert sizes == [100] * 10
 
 
 def test_older_member_drops_an_index_whose_attribute_has_another_type_and_goes_on() -> None:

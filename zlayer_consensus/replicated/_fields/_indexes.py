@@ -16,6 +16,8 @@ from .._sorting import columns_of, sortable, sortable_key
 _Attributes: TypeAlias = tuple[str, ...]
 _LIST: Final = b"\x9a"
 """The start of a list in CBOR, before its length in four bytes."""
+_BATCH_ITEMS: Final = 100
+"""So many items are decoded at a time. They then take many times their memory."""
 
 
 class Indexes:
@@ -69,6 +71,10 @@ class Indexes:
 
     def build(self, table: Mapping[Any, bytes], count: int) -> None:
         """Add the entries of so many missing keys."""
+        for left in range(count, 0, -_BATCH_ITEMS):
+            self._build_batch(table, min(left, _BATCH_ITEMS))
+
+    def _build_batch(self, table: Mapping[Any, bytes], count: int) -> None:
         keys = [key for key in reversed(self.missing[-count:]) if key in table]
         wires = _decoded([table[key] for key in keys]) if any(self._defaults) else []
         ends = [b"".join(sortable_key(key)) for key in keys]
