@@ -46,6 +46,7 @@ class DeployTests(SynchronousTestCase):
 
         [container] = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
         self.assertEqual(container["lifecycle"], {"preStop": {"sleep": {"seconds": 5}}})
+        self.assertIn("memory", container["resources"]["requests"])
 
         root, pod = Path(self.mktemp()).resolve(), "zconsensus-1"
         CertificateAuthority(str(root)).issue({pod: [f"{pod}.members"]})

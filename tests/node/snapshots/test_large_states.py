@@ -25,6 +25,8 @@ LARGE, SEGMENT = 400_000, 16 << 10
 class KeptLogTests(SynchronousTestCase):
     """A write takes 2 KiB of the log, with its commit. So a segment has 6, and a quarter of the snapshot is 49."""
 
+    cluster: Any
+
     def start(self, size: int = LARGE, ids: tuple[int, ...] = (1,), **settings: Any) -> None:
         settings = {"max_in_snapshot_log_to_keep": 5, "_large_snapshot_bytes": LARGE, **settings}
         self.cluster = DiskCluster(self, digest_interval=0, **settings)
@@ -40,7 +42,7 @@ class KeptLogTests(SynchronousTestCase):
         self.cluster.run(1.1)  # the node measures its log
         self.cluster.result(self.node.snapshot())
         status = self.node.metrics()
-        return status.last.index - status.purged
+        return int(status.last.index - status.purged)
 
     def test_member_that_was_away_briefly_gets_entries_and_no_snapshot(self) -> None:
         lines = log_lines(self)
@@ -75,6 +77,25 @@ class KeptLogTests(SynchronousTestCase):
             self.cluster.stop(1)
             self.node = self.cluster.make(1)
             self.assertIn(self.write_and_save(10), range(45, 65))
+
+    def test_member_that_has_installed_a_snapshot_builds_its_log_up_again(self) -> None:
+        self.start(ids=(1, 2, 3))
+        away = self.cluster.followers()[0].node_id
+        self.cluster.stop(away)
+        self.write_and_save(150)
+        member, kept = self.cluster.make(away), []
+        for writes in (0, 20, 60):
+            self.write_and_save(writes)
+            self.cluster.settle()
+            self.cluster.result(member.snapshot())
+            kept.append(member.metrics().last.index - member.metrics().purged)
+        self.assertEqual(kept[:2], [0, 20])
+        self.assertIn(kept[2], range(49, 75))
+
+    def test_store_that_reports_no_segments_keeps_only_the_configured_entries(self) -> None:
+        self.cluster = NodeCluster(self, _large_snapshot_bytes=0, max_in_snapshot_log_to_keep=5)
+        self.node = self.cluster.bootstrap(1)
+        self.assertEqual(self.write_and_save(50), 5)
 
     def test_disk_that_runs_short_reclaims_the_log_without_becoming_full(self) -> None:
         self.start(low_space_bytes=200_000)
