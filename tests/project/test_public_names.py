@@ -16,7 +16,7 @@ from twisted.internet.testing import MemoryReactorClock
 from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
-from zlayer_consensus import blocking, kv, testing
+from zlayer_consensus import aio, blocking, kv, testing
 from zlayer_consensus._util.functions import with_fields_of
 
 from ._public_names import is_provisional, public_names, statuses
@@ -122,6 +122,19 @@ def test_stable_callables_describe_their_result() -> None:
     assert [
         label for label, each in stable_callables().items() if each.has_result and not result.search(each.text)
     ] == []
+
+
+def test_stable_callables_with_a_timeout_say_how_they_fail() -> None:
+    errors = re.compile(r":raises|fails? with|errors?\b|Exceeded|has no effect")
+    found = stable_callables().items()
+    assert [label for label, each in found if "timeout" in each.parameters and not errors.search(each.text)] == []
+
+
+@pytest.mark.parametrize("calls", [zc.Calls, blocking.Calls, aio.Calls])
+def test_live_queries_give_the_unit_of_their_timeout(calls: Any) -> None:
+    """They are provisional, but among the most used methods of the stable clients."""
+    for method in (calls.watch, calls.wait_until):
+        assert "second" in said_about("timeout", inspect.getdoc(method) or "")
 
 
 def test_no_stable_callable_begins_by_referring_to_another() -> None:

@@ -98,6 +98,7 @@ class Calls(Generic[Request, Response]):
         """Fires with the status of one member, which needs no leader. A node gives its own.
 
         :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :raises ClusterUnreachable: if a client reaches no member.
         """
         return self._call("status", timeout=timeout)
 

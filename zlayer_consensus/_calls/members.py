@@ -33,6 +33,7 @@ class MemberCalls:
         """Return the members as one of them knows them. That needs no leader, and may include an uncommitted change.
 
         :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :raises ClusterUnreachable: if a client reaches no member.
         """
         return self._administer("members", timeout=timeout)
 
@@ -152,6 +153,8 @@ class MemberCalls:
 
         :param timeout: seconds. By default, a node has no limit, and a client waits until the snapshot has made no
             progress for 300 seconds.
+        :raises SnapshotFailed: if the application cannot save its state.
+        :raises StorageFull: if there is no space for it.
         """
         return self._administer("snapshot", timeout=timeout)
 

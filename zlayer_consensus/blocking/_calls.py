@@ -50,17 +50,26 @@ class Calls(Generic[Request, Response]):
         return cast("_T", self._call("query", query, stale=stale, timeout=timeout))
 
     def wait_until(self, query: Query[_T | None, Request], /, *, timeout: float | None = None) -> _T:
-        """Return the first true result of a query."""
+        """Return the first true result of a query.
+
+        :param timeout: seconds; by default there is no limit. With 0, the query is executed once.
+        :raises DeadlineExceeded: if the result was not true in time, or could not be read.
+        """
         return cast("_T", self._call("wait_until", query, timeout=timeout))
 
     def watch(self, query: Query[_T, Request], /, *, timeout: float | None = None) -> Iterator[_T]:
-        """Yield the result of a query, and then each different one."""
+        """Yield the result of a query, and then each different one.
+
+        :param timeout: seconds for each result; by default there is no limit.
+        :raises DeadlineExceeded: if there was no new result in time. The iterator can then be used again.
+        """
         return BlockingResults(query, partial(self._call, "_next_result", timeout=timeout))
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of one member. A node returns its own.
 
         :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
+        :raises ClusterUnreachable: if a client reaches no member.
         """
         return cast("Status", self._call("status", timeout=timeout))
 

@@ -148,6 +148,7 @@ class LocalClient(BaseLocalClient, _Methods):
         """Return the ids of all leases, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.
         """
         return self._reactor.call(lambda: self._client.leases(timeout=timeout))
 

@@ -89,7 +89,9 @@ class ClusterClient(MemberCalls):
         """Make one member take a snapshot, and return its position. Use :meth:`at` to choose the member.
 
         :param node_id: the id of the expected member. Any other member refuses with the reason ``target_mismatch``.
-        :param timeout: seconds.
+        :param timeout: seconds. By default, it waits until the snapshot has made no progress for 300 seconds.
+        :raises SnapshotFailed: if the application cannot save its state.
+        :raises StorageFull: if there is no space for it.
         """
         return self._administer("snapshot", node_id, timeout=timeout)
 

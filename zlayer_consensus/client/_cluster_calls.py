@@ -67,6 +67,7 @@ class ClusterCalls:
         """Return the status of one member. :meth:`at` chooses which.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises ClusterUnreachable: if no member responds.
         """
         return await self.send(STATUS, timeout, Retry.NEVER, json_as(Status))
 
@@ -74,6 +75,7 @@ class ClusterCalls:
         """Return the status of all members, as collected by one of them.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises ClusterUnreachable: if no member responds.
         """
         return await self.send(Request("GET", "/v1/cluster"), timeout, Retry.ALWAYS, json_as(ClusterStatus))
 
@@ -172,6 +174,7 @@ class ClusterCalls:
         <zlayer_consensus.node.ConsensusNode.check_writes>`.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises OutcomeUnknown: if the entry was not committed in time.
         """
         request = Request("POST", "/v1/check", b"{}", JSON, waits=True)
         return await self.send(request, timeout, Retry.NEVER, json_field("index", int))

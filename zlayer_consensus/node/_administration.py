@@ -51,9 +51,12 @@ class Administration(MemberCalls):
         view._waits_for_leader = False
         return view
 
-    @with_fields_of(MemberCalls.members)
+    @with_fields_of(MemberCalls.members, errors=False)
     def members(self, *, timeout: float | None = None) -> Deferred[MembershipStatus]:
-        """Fires with the members as this node knows them, which may include an uncommitted change."""
+        """Fires with the members as this node knows them, which may include an uncommitted change.
+
+        :raises NodeStopped: if the node has stopped.
+        """
 
         async def members(parts: Parts) -> MembershipStatus:
             check_timeout(timeout)

@@ -24,7 +24,10 @@ class NodeCalls(Calls[Request, Response], MemberCalls, Generic[Request, Response
         self._call_node = call
 
     def read_state(self, read: Callable[[State], _T], /, *, stale: bool = False, timeout: float | None = None) -> _T:
-        """Return ``read(state)``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set."""
+        """Return ``read(state)``, within ``timeout`` seconds. It is linearizable, unless ``stale`` is set.
+
+        :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.
+        """
         return cast("_T", self._call("read_state", read, stale=stale, timeout=timeout))
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:

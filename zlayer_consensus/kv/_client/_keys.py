@@ -216,6 +216,8 @@ class Keys:
         """Remove the history before ``revision``; return the oldest revision that can still be read.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``, if the store lacks ``revision``.
+        :raises OutcomeUnknown: the history may have been removed, or may still be.
         """
         result: CompactResult = await self.execute(Compact(revision), timeout)
         return result.compacted
@@ -244,6 +246,7 @@ class RemoteKeys(Keys):
         """Return the ids of all leases, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.
         """
         request = Request("POST", "/v3/lease/leases", b"{}", V3_HEADERS, waits=True)
         found = await self._cluster.send(request, timeout, Retry.ALWAYS, json_as(_Leases))

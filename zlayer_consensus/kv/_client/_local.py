@@ -52,6 +52,7 @@ class LocalClient(BaseKeyValueClient):
         """Return the ids of all leases, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.
         """
 
         async def run() -> list[int]:

@@ -376,6 +376,7 @@ class Election:
         """Return the leader's key, or None if nobody leads. Its ``create_revision`` is the leader's fencing token.
 
         :param timeout: seconds; by default the client's ``timeout``.
+        :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.
         """
         return Deferred.fromCoroutine(self._queue.read(self._first, timeout)).addCallback(self._leader_in)
 
