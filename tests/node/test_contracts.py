@@ -12,7 +12,7 @@ from time import time_ns
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, inlineCallbacks, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import alsoProvides
 
@@ -77,7 +77,7 @@ class SnapshotTests(ContractTestCase):
         return self.cluster.leader()
 
     def test_wrong_chunks_fail_the_snapshot_and_lose_nothing(self) -> None:
-        def with_bare_yields(machine: Any, _version: int) -> Iterator[Any]:
+        def with_bare_yields(machine: Any, _version: int) -> Any:
             for chunk in ChunkedMachine.snapshot(machine):
                 yield chunk
                 yield
@@ -94,6 +94,9 @@ class SnapshotTests(ContractTestCase):
             (lambda *_: [bytes(MAX_CHUNK_BYTES + 1)], "snapshot has yielded a chunk of 16,777,209 bytes"),
             (lambda *_: b"the state", "snapshot has yielded a chunk of type int"),
             (lambda *_: None, "snapshot has returned NoneType"),
+            (lambda machine, _: succeed(ChunkedMachine.snapshot(machine)), "snapshot has returned Deferred"),
+            (inlineCallbacks(with_bare_yields), "snapshot has returned Deferred"),
+            (lambda *_: {b"key": b"value"}, "snapshot has returned dict"),
             (lambda *_: [fail(CancelledError())], "snapshot was cancelled"),
             (is_cancelled, "snapshot was cancelled"),
             (exits, "SystemExit"),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from itertools import chain, islice
 from math import inf
@@ -384,9 +384,10 @@ class _Joined(Iterator[Any]):
     :param index: the entry after which the state is taken.
     """
 
-    def __init__(self, sessions: Iterator[bytes], chunks: Iterable[Any], index: int) -> None:
+    def __init__(self, sessions: Iterator[bytes], chunks: object, index: int) -> None:
         self._sessions = sessions
-        if not isinstance(chunks, Iterable):
+        # Iterating over a Deferred would skip its result, and over a dict its values.
+        if not isinstance(chunks, Iterable) or isinstance(chunks, Deferred | Mapping):
             raise TypeError(f"snapshot has returned {type(chunks).__qualname__}, not an iterator")
         self._chunks = self._source = iter(chunks)
         self._index = index
