@@ -177,10 +177,11 @@ def test_files_that_are_replaced_after_the_import_do_not_change_the_release(tmp_
     assert Definition(cls).source.hash == expected
 
 
-def test_list_of_a_librarys_files_need_not_be_utf_8(tmp_path: Path) -> None:
+@pytest.mark.parametrize("lines", ["caf\udce9.txt,,\n", '"' + "file.txt,,\n" * 20_000], ids=["latin-1", "open quote"])
+def test_list_of_a_librarys_files_need_not_be_valid(tmp_path: Path, lines: str) -> None:
     record = "library-1.dist-info/RECORD"
-    latin_1 = FILES | {record: "caf\udce9.txt,,\n" + FILES[record], "kiosk_library.py": "# new"}
-    assert source_hash(tmp_path / "latin-1", latin_1) == source_hash(tmp_path / "plain", FILES)
+    invalid = FILES | {record: lines + FILES[record], "kiosk_library.py": "# new"}
+    assert source_hash(tmp_path / "invalid", invalid) == source_hash(tmp_path / "plain", FILES)
 
 
 @pytest.mark.parametrize(("is_compiled", "label", "warnings"), [(True, "", 1), (True, "v2", 0), (False, "", 0)])

@@ -112,7 +112,8 @@ def _own_files(root: Path, own: str) -> Callable[[str], bool]:
             record = each.read_text("RECORD") or ""
         except UnicodeDecodeError as error:
             record = error.object.decode(errors="replace")
-        files = {row[0] for row in csv.reader(record.splitlines()) if row}
+        # Line by line, because a stray quote would otherwise make one field of the rest.
+        files = {next(csv.reader([line]))[0] if '"' in line else line.partition(",")[0] for line in record.splitlines()}
         if own in files:
             return files.__contains__
         foreign |= files
