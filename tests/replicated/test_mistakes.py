@@ -166,3 +166,17 @@ def test_bases_may_share_what_they_inherit_override_require_or_merge() -> None:
         type("App", (one, other, Requires), {})
     del Requires.on_new_cluster
     zc.Application(dataclass(type("App", (one, other, Requires), {})))
+
+
+def test_bases_may_have_equal_constants() -> None:
+    type("App", tuple(part(name, LIMIT=int("1000"), KINDS=tuple("ab")) for name in ("Leases", "Sessions")), {})
+    with pytest.raises(TypeError, match="inherits LIMIT"):
+        type("App", (part("Leases", LIMIT=1000), part("Sessions", LIMIT=2000)), {})
+
+
+def test_base_may_require_a_command_of_an_earlier_one() -> None:
+    requires = part("Requires", _expire=zc.command(abstractmethod(expire().function)))
+    provides = part("Provides", _expire=expire())
+    zc.Application(dataclass(type("App", (provides, requires), {})))
+    with pytest.raises(TypeError, match="inherits _expire"):  # the empty body would run
+        type("App", (requires, provides), {})

@@ -208,11 +208,18 @@ def _check_bases(cls: type) -> None:
             first = next(each for each in declared if name in declared[each])
             # They are related if one overrides the other, or both override the same.
             shared = set(own_bases).intersection(first.__mro__, base.__mro__)
-            if not any(name in declared[each] for each in shared) and value is not declared[first][name]:
+            if not any(name in declared[each] for each in shared) and not _may_hide(declared[first][name], value):
                 raise TypeError(
                     f"{cls.__name__} inherits {name} from both {first.__name__} and {base.__name__}, and one would "
                     f"hide the other; rename one of them, or define {name} in {cls.__name__}"
                 )
+
+
+def _may_hide(first: object, hidden: object) -> bool:
+    """Return whether nothing is lost if one declaration hides another: that is equal to it, or is abstract."""
+    if isinstance(hidden, Method) and getattr(hidden.function, "__isabstractmethod__", False):
+        return True
+    return first is hidden or (type(first) is type(hidden) and (first == hidden) is True)
 
 
 def _declarations(cls: type, is_decorated: bool) -> dict[str, object]:
