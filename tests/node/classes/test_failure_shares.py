@@ -15,7 +15,7 @@ from zlayer_consensus._encoding.raft_types import is_too_large
 from zlayer_consensus._encoding.typed import TypedCodec
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.node import Sample
-from zlayer_consensus.node._classes._failure_shares import fails_too_often, updated_shares
+from zlayer_consensus.node._classes._failure_shares import AT_ONE_MEMBER, fails_too_often, updated_shares
 from zlayer_consensus.status import ReleaseStatus
 
 
@@ -68,6 +68,18 @@ def test_recorded_share_changes_only_with_enough_evidence(
 ) -> None:
     reports = [ReleaseStatus("a", failure_shares={"m": share}, recent_calls={"m": calls}) for share, calls in reported]
     assert updated_shares({"m": Sample(*recorded)}, reports, is_complete)["m"].share == expected
+
+
+def test_highest_share_of_a_member_is_kept_until_all_voters_contradict_it() -> None:
+    def highest(recorded: Any, is_complete: bool, *reported: tuple[float, int]) -> tuple[Any, float]:
+        reports = [ReleaseStatus("a", failure_shares={"m": part}, recent_calls={"m": n}) for part, n in reported]
+        found = updated_shares(recorded, reports, is_complete)
+        assert updated_shares(found, reports, is_complete) == found
+        return found, found.get("m" + AT_ONE_MEMBER, Sample()).share
+
+    assert highest({}, True, (0.1, 200), (0.1, 900), (1, 3))[1] == 0
+    recorded, share = highest({}, True, (0.4, 200), (0, 900))
+    assert [share, *(highest(recorded, each, (0, 900))[1] for each in (False, True))] == [0.4, 0.4, 0]
 
 
 @pytest.mark.parametrize(("value", "expected"), [([b""] * 11, True), ([bytes(1 << 20)] * 9, True), ([1], False)])
@@ -177,6 +189,16 @@ class FieldsTests(DeployTestCase):
 
     def test_old_failures_at_a_follower_excuse_nothing_if_the_leader_has_restarted_since(self) -> None:
         self.assert_old_failures_at_node_2_excuse_nothing(first=3, restarted=1)
+
+    def test_good_release_passes_at_the_one_member_whose_callers_meet_an_old_bug(self) -> None:
+        queries = [Account.balance(int(each % 5 >= 2)) for each in range(200)]
+        self.assertEqual(self.failures([self.nodes[2].query(each) for each in queries]), 80)
+        for node_id in (1, 3) * 4:
+            self.failures([self.nodes[node_id].query(Account.balance()) for _ in range(200)])
+        self.cluster.run(12, step=0.05)
+        new = self.deploy(2, "good")
+        self.assertEqual(self.failures([new.query(each) for each in queries]), 80)
+        self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
 
     def test_method_that_has_often_failed_may_not_fail_always(self) -> None:
         self.failures([self.nodes[1].propose(Account.deposit(each)) for each in [0, 0, 1, 1, 1] * 20])

@@ -18,7 +18,7 @@ from .._base._context import NodeContext, Part
 from .._execution._evaluating_machine import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 from .._execution._replies import call_failed, describe
 from .._execution._runner import still_running_error
-from ._failure_shares import LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
+from ._failure_shares import AT_ONE_MEMBER, LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 
 _MAX_HANDOVERS: Final = 3
 _KEPT_TRIALS: Final = 50
@@ -158,7 +158,8 @@ class Probation(Part):
             self._calls[method] += 1
             self._failures[method] += 1
             calls, failures, former = self._calls[method], self._failures[method], self._shares.get(method, Sample())
-            if self.seconds_left() is not None and fails_too_often(calls, failures, former):
+            highest = self._shares.get(method + AT_ONE_MEMBER, Sample())
+            if self.seconds_left() is not None and fails_too_often(calls, failures, former, highest.share):
                 last = call_failed(error)
                 failure = f"{method} has failed in {failures} of {calls} calls, last with {last.exception}"
                 self._decide(self._own().id, Trial(0, failure, method, last.text))
