@@ -366,6 +366,23 @@ class StoreTests(ContractTestCase):
             self.check_snapshots("", factory, lambda *_: None, "returned None")
         self.assert_blames(lambda _, store: change(store, "", "newest", lambda _: None), "publish", "newest does not")
 
+    def test_wrong_attributes_and_parts_of_results_stop_the_node(self) -> None:
+        def with_attributes(**attributes: object) -> Callable[..., Any]:
+            def make(real: Any, manifest: object) -> Any:
+                receiver = real(manifest)
+                return type("Own", (), {"__getattr__": lambda _, name: getattr(receiver, name), **attributes})()
+
+            return make
+
+        for name in ("hard_state", "configs"):
+            self.check_log("open", giving(partial(replace, **{name: None})), name)
+        self.check_log("space", giving(partial(replace, free=None)), "not a DiskSpace")
+        self.check_snapshots("reader", "close", raises, "raised KeyError")
+        self.check_snapshots("", "receiver", with_attributes(position=None), "position")
+        for wrong in ({"position": (0, 0)}, {"complete": False}):
+            damage = with_attributes(**wrong)
+            self.assert_blames(lambda _, store: change(store, "", "receiver", damage), "write", "position")  # noqa: B023
+
     def test_write_that_fires_before_an_earlier_one_acknowledges_neither(self) -> None:
         node = self.cluster.bootstrap(1)
         results = [Deferred[None](), succeed(None)]

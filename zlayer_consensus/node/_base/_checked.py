@@ -10,6 +10,7 @@ import reprlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from inspect import iscoroutine
+from numbers import Real
 from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred, fail
@@ -17,7 +18,7 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, PeerUnreachable, StorageFailed
 from ...network import ENDPOINT_OF, Envelope, INetwork, Progress, RpcRequest
-from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
+from ...raft import Entry, HardState, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
 from ...storage import DiskSpace, Identity, ILogStore, IStateMachineStore, Manifest
 from ._context import NodeContext
 from ._lifecycle import error_in
@@ -136,6 +137,8 @@ class _LogStore(_Storage):
     def _check_recovered(self, state: object) -> str:
         if not isinstance(state, RecoveredState):
             return "a RecoveredState"
+        if not all(map(isinstance, (state.hard_state, state.configs), (HardState, Sequence))):
+            return "one with a hard_state, and a tuple of configs"
         self._require(identity=Identity, run_id=RunId, known_run_ids=object, full=object, needs_purge=object)
         first, last = state.purged.index + 1, state.last.index
         if last >= first and not (state.terms and state.terms[0][0] <= first and state.terms[-1][1] == state.last.term):
@@ -162,13 +165,18 @@ class _LogStore(_Storage):
         return ""
 
     def space(self, keep: int) -> Any:
-        return self._defer("space", keep, check=_instance_of(DiskSpace, "a DiskSpace"))
+        return self._defer("space", keep, check=_check_space)
 
     def read(self, first: int, last: int, max_bytes: int) -> Any:
         return self._defer("read", first, last, max_bytes, check=partial(_check_entries, first, last))
 
     def purge(self, upto: LogId) -> Any:
         return self._defer("purge", upto)
+
+
+def _check_space(space: object) -> str:
+    sizes = (space.free, space.needed, space.total) if isinstance(space, DiskSpace) else (None,)
+    return "" if all(isinstance(each, Real) for each in sizes) else "a DiskSpace with numbers"
 
 
 def _check_entries(first: int, last: int, entries: object) -> str:
@@ -206,18 +214,21 @@ class _SnapshotStore(_Storage):
         writer = self._call("writer", point, check=lambda made: "" if hasattr(made, "write") else "a writer")
         return _Writer(self, writer, point, allowed=())
 
-    def receiver(self, manifest: Manifest) -> _Writer:
-        receiver = self._call("receiver", manifest, check=_check_stream, allowed=(ValueError,))
-        return _Writer(self, receiver, manifest.point, allowed=(ValueError,))
+    def receiver(self, manifest: Manifest) -> _Receiver:
+        receiver = self._call("receiver", manifest, check=_check_receiver, allowed=(ValueError,))
+        return _Receiver(self, receiver, manifest.point, allowed=(ValueError,))
 
 
 def _check_stream(stream: object) -> str:
     return "" if isinstance(getattr(stream, "manifest", None), Manifest) else "an object with a manifest"
 
 
-class _Writer(_Storage):
-    """A writer or a receiver."""
+def _check_receiver(receiver: object) -> str:
+    has_both = isinstance(getattr(receiver, "position", None), tuple) and hasattr(receiver, "complete")
+    return _check_stream(receiver) or ("" if has_both else "an object with position and complete")
 
+
+class _Writer(_Storage):
     def __init__(self, store: _SnapshotStore, target: Any, point: SnapshotPoint, allowed: _Allowed) -> None:
         super().__init__(store._node, target)
         self._store, self._last, self._allowed = store, point.last, allowed
@@ -240,8 +251,28 @@ class _Writer(_Storage):
         return self._defer("abort")
 
 
+class _Receiver(_Writer):
+    def write(self, *arguments: Any) -> Any:
+        part, offset, data = arguments
+        check = partial(self._check_progress, self._bytes_from(part, offset) - len(data))
+        return self._defer("write", *arguments, check=check, allowed=self._allowed)
+
+    def _check_progress(self, missing: int, _result: object) -> str:
+        """The leader would go on sending for ever."""
+        if self._bytes_from(*self._target.position) != missing or bool(self._target.complete) == bool(missing):
+            raise BrokenContract("has succeeded, but position or complete does not show that")
+        return ""
+
+    def _bytes_from(self, part: int, offset: int) -> int:
+        manifest: Manifest = self._target.manifest
+        return sum(size for size, _ in manifest.parts[part:]) - offset
+
+
 class _Reader(_Storage):
     _empty_chunks = 0
+
+    def close(self) -> None:
+        self._call("close", check=lambda _: "")
 
     def read(self, part: int, offset: int, size: int) -> Any:
         most = min(size, self._target.manifest.parts[part][0] - offset)
