@@ -27,7 +27,7 @@ from tests.kits.simulated_nodes.node_cluster import (
     propose_all,
 )
 from zlayer_consensus import Application, ConsensusNode, MemLogStore, MemStateMachine
-from zlayer_consensus.errors import SnapshotFailed, StorageCorrupt, StorageFailed
+from zlayer_consensus.errors import ApplyFailed, SnapshotFailed, StorageCorrupt, StorageFailed
 from zlayer_consensus.storage import MAX_CHUNK_BYTES, IStateDigest, IStateTimers, IStateVersions
 from zlayer_consensus.testing import Cluster
 
@@ -181,6 +181,17 @@ class MachineTests(ContractTestCase):
         self.cluster.run(6.0)
         self.successResultOf(taken)
         self.assertEqual(node.metrics().problems, ())
+
+    def test_on_timer_or_on_version_whose_body_would_never_run_stops_the_node(self) -> None:
+        for method, machine in {
+            "on_timer": machine_with(IStateTimers, next_timer=lambda _: 1000, on_timer=lambda *_: work()),
+            "on_version": machine_with(IStateVersions, on_version=lambda *_: (each for each in "never")),
+        }.items():
+            self.setUp()
+            node = self.cluster.make(1, machine=MemStateMachine(machine))
+            _ = node.bootstrap().addErrback(lambda _: None)
+            self.assertIsInstance(cause := self.cluster.result(node.when_stopped()), ApplyFailed)
+            self.assertRegex(str(cause), f"{method} has returned a .*, which would never run")
 
     def test_digest_that_never_fires_is_reported(self) -> None:
         machine = machine_with(IStateDigest, digest_kind="none", state_digest=lambda _: Deferred())
