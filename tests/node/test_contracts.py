@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from itertools import chain
 from time import time_ns
 from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, inlineCallbacks, succeed
+from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import alsoProvides
 
@@ -181,6 +183,22 @@ class MachineTests(ContractTestCase):
         self.cluster.run(6.0)
         self.successResultOf(taken)
         self.assertEqual(node.metrics().problems, ())
+
+    def test_snapshot_that_goes_on_without_any_data_is_reported(self) -> None:
+        def snapshot(first: list[bytes], *_arguments: object) -> Iterator[Any]:
+            for _ in range(100):
+                yield from chain(first, [deferLater(self.cluster.clock, 1.0)])
+
+        for first, is_reported in ([], True), ([b""], True), ([b"data"], False):
+            self.setUp()
+            store = MemStateMachine(machine_with(snapshot=partial(snapshot, first)))
+            self.cluster.make_machine = lambda store=store: store  # type: ignore[misc]
+            taken = (node := self.cluster.bootstrap(1)).snapshot()
+            self.cluster.run(85.0, step=0.5)
+            self.assertEqual("waiting for Own.snapshot" in failing_tasks(node), is_reported)
+            self.cluster.run(90.0, step=0.5)
+            self.successResultOf(taken)
+            self.assertEqual(node.metrics().problems, ())
 
     def test_on_timer_or_on_version_whose_body_would_never_run_stops_the_node(self) -> None:
         for method, machine in {

@@ -59,6 +59,6 @@ class Waits:
                 self._problems.resolve(BACKGROUND_FAILED, f"waiting for {name}")
         for name, seconds in late.items():
             text = f"has been waiting for {name} for more than {seconds:.0f} s"
-            remedy = "if that is not just slow, find out why its Deferred does not fire, and restart the node"
+            remedy = "if that is not just slow, find out why it gives no result, and restart the node"
             self._problems.report(DetectedProblem(BACKGROUND_FAILED, text, f"waiting for {name}", remedy))
         self._reported = list(late)

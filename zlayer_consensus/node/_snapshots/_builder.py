@@ -253,7 +253,10 @@ class SnapshotBuilder(Part):
                 await _end_of(self._aborting)
                 self._aborting = None
             writer = self._store.writer(point)
-            await self._drain(writer, chunks)
+            try:
+                await self._drain(writer, chunks)
+            finally:
+                self._processor.note_snapshot(is_waiting=False)
             self._write_seconds = self._clock.seconds() - started
             await self._driver.until_durable(point.last.index)
             if point.last.index <= self._published():
@@ -280,6 +283,7 @@ class SnapshotBuilder(Part):
         kept, measurements = space.reserved_for_log(), space.measurements
         room = space.room_for_snapshot(kept)
         for chunk in chunks:
+            self._processor.note_snapshot(is_waiting=isinstance(chunk, Deferred) or not chunk)
             if isinstance(chunk, Deferred):
                 await self._wait(chunk, chunks)
                 if clock.seconds() >= end:  # it may have fired already
@@ -302,7 +306,7 @@ class SnapshotBuilder(Part):
 
     async def _wait(self, waiting: Deferred[Any], chunks: _Joined) -> None:
         with chunks.saving():
-            if (result := await self._processor.wait_for_chunks(waiting)) is not None:
+            if (result := await waiting) is not None:
                 raise TypeError(
                     f"snapshot has yielded a Deferred that fired with {type(result).__qualname__}, not None; its "
                     "result is not saved, so yield the chunks themselves after it"

@@ -57,6 +57,7 @@ class StateMachineProcessor(CommandProcessor):
         conversions = Conversions(node, parts.digests, parts.store, parts.start_snapshot)
         self.applier = MachineApplier(node, state, self._types, parts.observers, conversions.version_rose)
         self._replay_check = ReplayCheck(node, state, expected, parts.digests, parts.pauses, parts.state_released)
+        self._waits_for_data = False
         if IStateTimers.providedBy(machine):
             self.timers = Timers(node, parts.core, parts.driver, state, self._next_timer)
 
@@ -158,9 +159,13 @@ class StateMachineProcessor(CommandProcessor):
 
         return _Encoded(Deferred.fromCoroutine(encode()))
 
-    def wait_for_chunks(self, waiting: Deferred[Any]) -> Deferred[Any]:
-        """Report a wait that does not end."""
-        return self._lifecycle.waits.watch(waiting, self._machine, "snapshot")
+    def note_snapshot(self, is_waiting: bool) -> None:
+        """Have a snapshot reported that yields no data for a long time."""
+        if not is_waiting:
+            self._lifecycle.waits.end(None, self)
+        elif not self._waits_for_data:
+            self._lifecycle.waits.begin(self, self._machine, "snapshot")
+        self._waits_for_data = is_waiting
 
     def why_no_snapshot(self) -> str:
         """Return a reason while ``on_version`` runs."""
