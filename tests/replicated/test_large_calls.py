@@ -310,6 +310,10 @@ class FloodTests(ClassTestCase):
     def test_queries_go_on_if_their_later_conversions_are_slow_too(self) -> None:
         self.flood("quote", "costly", least=30)
 
+    def test_calls_go_on_if_the_bytes_that_wait_reach_their_limit(self) -> None:
+        self.patch(_large_calls, "_MAX_BYTES", 16_000)
+        self.flood("buy", "x" * 1000)
+
     def test_commands_go_on_if_decoding_them_for_check_command_is_slow(self) -> None:
         node = self.start(zc.Application(Basket, check_command=lambda *_: None), 1)
         command = EncodedCommand(Basket.add([]), encoded("add", [{"note": "costly"}]))

@@ -24,7 +24,7 @@ from ._runner import Job, Runner, time_limit_error
 T = TypeVar("T")
 
 _MAX_BYTES: Final = 16 << 20
-"""If this much waits, further conversions are refused."""
+"""If this much waits, further conversions are refused. First steps take no room from later ones."""
 _BATCH_CALLS, _BATCH_SECONDS = 128, 0.01
 """A batch ends at one of these limits."""
 
@@ -121,29 +121,30 @@ class LargeCalls(Part):
         self._first, self._later = (_ConversionBacklog(node, lambda: self._running) for _ in range(2))
         self._later_seconds = 0.0
         """What later steps have taken while first ones were waiting. It counts towards the cost of those."""
-        self._bytes = 0
-        """The size of the conversions that have not ended."""
+        self._bytes = {False: 0, True: 0}
+        """By ``is_later``, the size of the conversions that have not ended."""
 
     def run(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
         """Call a function that converts so many bytes. It fails with ``Overloaded`` if it would be late.
 
         :raises Overloaded: if too many bytes wait.
         """
-        if self._bytes >= _MAX_BYTES + sum([each.size for each in self._running if not each.called]):
+        running = sum([each.size for each in self._running if each.step.is_later == step.is_later and not each.called])
+        if self._bytes[step.is_later] - running >= _MAX_BYTES:
             self._problems.refused(_problem_of(step), "refuses calls, because too many bytes wait for their conversion")
             raise Overloaded("bytes of large calls", _MAX_BYTES)
         conversion = _Conversion(function, size, step, timeout, self._clock.seconds())
         self._deadlines.add(conversion, in_order=False)
         backlog = self._later if step.is_later else self._first
         backlog.queue.append(conversion)
-        self._bytes += size
+        self._bytes[step.is_later] += size
         _ = conversion.addBoth(self._release, conversion)
         backlog.check()
         self._next()
         return conversion
 
     def _release(self, outcome: object, conversion: _Conversion) -> object:
-        self._bytes -= conversion.size
+        self._bytes[conversion.step.is_later] -= conversion.size
         conversion.function = None
         return outcome
 
