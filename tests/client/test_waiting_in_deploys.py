@@ -126,6 +126,13 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
             self.deposit(1)
         self.assertEqual(follower.results, [20, 22, 24])
 
+    def test_member_that_is_cut_off_and_believes_that_its_release_leads_keeps_no_client_from_that(self) -> None:
+        self.cluster.isolate(self.nodes[1])
+        self.deploy(2, Doubled)
+        follower = self.watch(self.client(3, 1, 2))
+        self.cluster.run(40, step=0.05)
+        self.assertEqual(follower.results, [20])
+
     def balance(self, members: Iterator[int]) -> None:
         self.patch(Caller, "call", lambda caller, _, *rest: CALL(caller, f"http://client{next(members)}:8000", *rest))
 

@@ -124,8 +124,9 @@ class Members:
         known = dict.fromkeys([*self._order(), *self._silent])
         for url in known if len(known) > 1 else ():
             with suppress(PeerUnreachable, *MALFORMED):
-                release = (await self._status(url, min(_CHOICE_SECONDS, timeout / len(known))))["release"]
-                if release["number"] == release["leading"]:
+                status = await self._status(url, min(_CHOICE_SECONDS, timeout / len(known)))
+                # A member that is cut off has not learned which release leads now.
+                if status["leader_id"] is not None and status["release"]["number"] == status["release"]["leading"]:
                     self._silent.pop(url, None)
                     return url
         return ""
