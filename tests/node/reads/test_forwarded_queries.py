@@ -203,7 +203,7 @@ class WindowTests(TrafficTestCase):
         self.assertEqual(self.requests[QueryRequest], 8)
         self.cluster.result(gatherResults(queries))
 
-    def test_queries_are_sent_again_one_at_a_time_after_their_connection_was_closed(self) -> None:
+    def test_queries_are_sent_again_two_at_a_time_after_their_connection_was_closed(self) -> None:
         self.patch(_forwarded_queries, "MAX_OUTCOME_BYTES", 1000)
         call, failures = Peers.call, [PeerUnreachable("the leader", "reset", sent=True)] * 8
 
@@ -218,6 +218,33 @@ class WindowTests(TrafficTestCase):
         self.patch(Peers, "call", reset)
         self.burst(20, 900)
         self.assertEqual(self.most_open, 2)
+
+    def hold_crawls(self, node: zc.ConsensusNode) -> None:
+        """Let ``crawl`` go on for ever, in a thread of its own."""
+        processor = parts(node).processor
+        answer = processor.answer
+        self.patch(processor, "answer", lambda call: Deferred() if "crawl" in repr(call.query) else answer(call))
+
+    def test_slow_queries_that_go_to_the_next_leader_hold_no_others_back(self) -> None:
+        self.hold_crawls(self.leader)
+        self.hold_crawls(self.install(1, "cents", Faults))
+        self.cluster.run(2)
+        slow = [self.old.query(Faults.crawl(each)) for each in range(3)]
+        for source, target in ((2, 1), (1, 2)):
+            self.cluster.run(0.2)
+            self.cluster.result(self.nodes[source].transfer_leadership(target))
+            self.cluster.until(lambda: self.old.metrics().leader_id == self.cluster.leader().node_id)
+            self.assertEqual(self.cluster.result(self.old.query(Account.balance(), timeout=1)), 10)
+        self.assertEqual(self.failures(slow), 3)
+
+    def test_slow_query_that_is_sent_again_holds_no_other_back(self) -> None:
+        self.hold_crawls(self.leader)
+        slow = self.old.query(Faults.crawl(1))
+        self.cluster.run(0.2)
+        [sent] = parts(self.old).queries._sent.values()
+        quick = self.old.query(Account.balance(), timeout=1)
+        sent.rpc.cancel()
+        self.assertEqual((self.cluster.result(quick), self.failures([slow])), (10, 1))
 
     def test_only_few_queries_are_under_way_if_each_takes_a_connection(self) -> None:
         self.patch(Peers, "transport", lambda *_: "http")
