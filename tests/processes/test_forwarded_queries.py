@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,11 @@ class Files(ReplicatedDatabase):
         return bytes(size)
 
     @zc.query
+    def has(self, number: int) -> bool:
+        _note_run()
+        return bool(self.db.execute("SELECT 1 FROM files WHERE name = ?", [str(number)]).fetchall())
+
+    @zc.query
     def endless(self, start: int) -> int:
         _note_run()
         sql = "WITH RECURSIVE n(i) AS (SELECT ? UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
@@ -41,13 +47,26 @@ def _note_run() -> None:
         file.write(b".")
 
 
+def _callers_of(port: int) -> set[str]:
+    """Return the other ends of the open connections to a port."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return {remote for _, local, remote, state, *_ in rows if local.endswith(f":{port:04X}") and state == "01"}
+
+
 @pytest.mark.slow
 class ForwardedQueryTests(ProcessesTestCase):
     async def start(self) -> None:
-        """Let node 1 lead with a migration."""
+        await self.start_old_release()
+        await self.migrate()
+
+    async def start_old_release(self) -> None:
         self.cluster = cluster = self.new_cluster({"probation": 0}, application=f"{__name__}:Files")
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
+
+    async def migrate(self) -> None:
+        """Let node 1 lead with a migration."""
+        cluster = self.cluster
         cluster.kill(1)
         config = Path(cluster.nodes[1].directory, "node.toml")
         config.write_text(config.read_text().replace(":Files", ":Migrated"))
@@ -71,6 +90,21 @@ class ForwardedQueryTests(ProcessesTestCase):
             # If this process reads too slowly, the member drops responses that it has, and their queries are repeated.
             has_dropped = (await self.cluster.status(2))["clients"]["refused"]
             self.assertLessEqual(self.runs.stat().st_size, 250 if has_dropped else 64)
+
+    @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+    async def test_live_queries_of_old_members_take_few_connections_after_a_migration(self) -> None:
+        await self.start_old_release()
+        for client in (self.client(2), self.client(3)):
+            for number in range(64):
+                self.addCleanup(client.wait_until(Files.has(number)).addErrback(lambda _: None).cancel)
+        await self.cluster.sleep(1)
+        await self.migrate()
+        port, seen = int(self.cluster.nodes[1].peer_address.rpartition(":")[2]), set[str]()
+        while self.runs.stat().st_size < 128:
+            await self.cluster.sleep(0.05)
+            seen |= _callers_of(port)
+        self.assertLess(len(seen), 25)
+        self.assertEqual([(await self.cluster.status(each))["ready"] for each in (1, 2, 3)], [True] * 3)
 
     async def test_endless_queries_end_at_the_leader_when_their_client_leaves(self) -> None:
         await self.start()
