@@ -357,9 +357,10 @@ class AbandonedQueryTests(TrafficTestCase):
             self.assertEqual(self.cluster.result(wanted, 8), 4)
         self.assertEqual((self.requests[QueryRequest], self.requests[AbandonRequest]), (8, 2))
 
-    def test_equal_query_of_another_caller_or_member_is_not_disturbed(self) -> None:
+    def test_query_ends_although_another_caller_or_member_still_waits_for_an_equal_one(self) -> None:
         abandoned, wanted = self.crawl(1, 1)
         self.cancel([abandoned])
+        self.assertEqual(self.open, 1)
         self.assertEqual(self.cluster.result(wanted), 1)
         [wanted] = self.crawl(2)
         [(_, digest)] = parts(self.leader).queries._served.values()
