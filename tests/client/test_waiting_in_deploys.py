@@ -118,6 +118,17 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.cluster.run(11, step=0.05)
         self.assertEqual(follower.results, [10, 11, 22])
 
+    def test_client_stays_for_half_a_minute_at_most_and_briefly_again_in_the_next_deploy(self) -> None:
+        self.deploy(2, Doubled)
+        self.frozen = {2}
+        follower = self.watch(client := self.client(3, 2))
+        self.cluster.run(170, step=0.1)
+        self.frozen = set()
+        self.cluster.until(lambda: follower.results[-1] == 20, 36)
+        self.deploy(1, "third")
+        self.cluster.run(3)
+        self.assertLess(client._calls._live._stays_until, self.clock.seconds() + 5)
+
     def test_client_returns_to_the_leading_release_after_a_lost_connection_without_an_older_result(self) -> None:
         self.deploy(2, Doubled)
         follower = self.watch(self.client(3, 1, 2))

@@ -309,6 +309,8 @@ class FloodTests(ClassTestCase):
 
     def test_queries_go_on_if_their_later_conversions_are_slow_too(self) -> None:
         self.flood("quote", "costly", least=30)
+        [costs] = parts(self.node).large_calls._first._samples.values()
+        self.assertLess(max(costs), 1)  # the time of a later step is counted once
 
     def test_calls_go_on_if_the_bytes_that_wait_reach_their_limit(self) -> None:
         self.patch(_large_calls, "_MAX_BYTES", 16_000)

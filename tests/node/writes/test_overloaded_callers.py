@@ -19,9 +19,9 @@ from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.client import ApplicationClient, _caller
 from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, Overloaded
-from zlayer_consensus.network import OutcomesReply
+from zlayer_consensus.network import OutcomesReply, OutcomesRequest
 from zlayer_consensus.node._application import _declaration
-from zlayer_consensus.node._writes._forward_server import ForwardServer
+from zlayer_consensus.node._writes._forward_server import ForwardServer, _Results
 from zlayer_consensus.raft import EARLY_OUTCOMES_LEVEL
 from zlayer_consensus.testing._sites import client_site
 
@@ -137,6 +137,16 @@ class FollowerTests(FloodTestCase):
         calls = [self.follower.propose(Mill.grind(0.5), retry=False) for _ in range(3)]
         self.assertEqual(self.cluster.result(gatherResults(calls)), [2, 3, 4])
         self.assertEqual(parts(self.leader).requests._forwarded._unfinished, {})
+
+    def test_question_for_outcomes_ends_with_its_batch(self) -> None:
+        self.propose(Mill.grind(0), self.follower)
+        seen = Counter[tuple[str, type]]()
+        self.cluster.network.watch = lambda kind, _source, _target, message: seen.update([(kind, type(message))])
+        calls = [self.follower.propose(Mill.grind(1)), self.follower.propose(Mill.grind(1), timeout=60)]
+        self.patch(_Results, "_send_early", lambda _: None)
+        self.cluster.result(gatherResults(calls))
+        self.cluster.run(0.1)
+        self.assertEqual((seen["request", OutcomesRequest], seen["reply", OutcomesReply]), (1, 1))
 
     def test_patient_command_holds_no_hurried_ones_back_that_follow_it(self) -> None:
         self.propose(Mill.grind(0), self.follower)
