@@ -11,7 +11,7 @@ from shutil import copytree
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from twisted.internet.defer import DeferredList, gatherResults
+from twisted.internet.defer import CancelledError, DeferredList, gatherResults
 from twisted.internet.task import deferLater, react
 
 from tests.kits.network.relay import Relay
@@ -45,6 +45,8 @@ def _frames(data: bytes, limits: frames.Limits, kind: int) -> dict[int, tuple[st
 def _exchanges(sent: bytes, received: bytes) -> Iterator[tuple[str, str, Sequence[bytes], Sequence[bytes]]]:
     """Yield the transport, the RPC, the request and the reply of each successful call over a connection."""
     if sent.startswith(b"GET"):
+        if not received.startswith(b"HTTP/1.1 101"):  # the body of a refusal does not consist of frames
+            return
         replies = _frames(received, frames.reply_limits(), frames.REPLY)
         requests = _frames(sent, frames.request_frame_limits(request_limits()), frames.REQUEST)
         for number in sorted(requests.keys() & replies.keys()):
@@ -134,6 +136,13 @@ async def _write_deploy(reactor: Any, out: Path, work: Path) -> Relay:
     await learner.node.query(Shelves.counts())
     await deferLater(reactor, 2)
     _pack(work / "node-1", out / "deploy")
+
+    # Once the leader knows that a command is slow, it reports the outcomes of more urgent ones early.
+    await learner.node.propose(Shelves.rest())
+    await gatherResults([learner.node.propose(Shelves.add("nut"), timeout=1.5), learner.node.propose(Shelves.rest())])
+    abandoned = learner.node.query(Shelves.ponder())
+    await deferLater(reactor, 0.5, abandoned.addErrback(lambda failure: failure.trap(CancelledError)).cancel)
+    await deferLater(reactor, 2)
     await gatherResults([voter.stopService(), learner.stopService()])
     await relay.close()
     return relay

@@ -6,6 +6,7 @@ A change here has to keep working with the recorded data.
 from __future__ import annotations
 
 import tarfile
+import time
 from base64 import b64encode
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -84,12 +85,20 @@ class Shelves(zc.Replicated):
         raise Bug
 
     @zc.command
+    def rest(self) -> None:
+        time.sleep(2)
+
+    @zc.command
     def _expire(self, item: str) -> None:
         del self.stock.counts[item]
 
     @zc.query
     def counts(self) -> dict[str, int]:
         return self.stock.counts
+
+    @zc.query
+    def ponder(self) -> None:
+        time.sleep(2)
 
 
 def _double(data: dict[str, Any]) -> None:
