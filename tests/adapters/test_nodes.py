@@ -483,7 +483,8 @@ class Rows(ReplicatedDatabase):
         return self.db.execute("SELECT count(*) FROM t").fetchone()[0]
 
 members = [zc.InitialMember(1, *sys.argv[1:])]
-node = blocking.Node(1, members, "data", Rows)
+config = zc.ConsensusConfig(release_label="1")  # python -c leaves no source
+node = blocking.Node(1, members, "data", Rows, config=config)
 """
 
 
