@@ -211,6 +211,15 @@ class MachineTests(ContractTestCase):
             self.assertIsInstance(cause := self.cluster.result(node.when_stopped()), ApplyFailed)
             self.assertRegex(str(cause), f"{method} has returned a .*, which would never run")
 
+    def test_apply_whose_body_would_never_run_stops_the_node(self) -> None:
+        """Its caller must not be told that the command has taken effect."""
+        node = self.cluster.make(1, machine=MemStateMachine(machine_with(apply=lambda *_: work())))
+        self.cluster.result(node.bootstrap())
+        _ = node.propose(["set", "a", 1]).addErrback(lambda _: None)
+        self.cluster.run(5.0)
+        self.assertIsInstance(cause := self.successResultOf(node.when_stopped()), ApplyFailed)
+        self.assertIn("apply has returned a coroutine, which would never run", str(cause))
+
     def test_digest_that_never_fires_is_reported(self) -> None:
         machine = machine_with(IStateDigest, digest_kind="none", state_digest=lambda _: Deferred())
         self.cluster.settings["digest_interval"] = 1.0
