@@ -256,6 +256,7 @@ def _floods(history: History) -> Iterator[Violation]:
     """5: Above the capacity, calls go on at half of it or more, counted from a flood's first timeout on.
 
     Neither commands nor queries starve: each kind gets a quarter of the capacity, or half of what it asks for.
+    What is due is added up second by second, because work that was refused in a burst is not asked for afterwards.
     """
     done, asked = (defaultdict[tuple[bool, int], list[float]](list) for _ in range(2))
     for id, time in {each.id: each.time for each in history.runs if each.id > 0}.items():
@@ -276,8 +277,9 @@ def _floods(history: History) -> Iterator[Violation]:
             kind = f"a flood collapses for {_subject(first)}"
             yield Violation(5, kind, last.started, f"{share:.0%} of the capacity, from {first}")
         for is_query, share in shares.items():
-            costs = [cost for each in counted for cost in asked[is_query, each]]
-            if len(costs) >= len(counted) and share < min(0.25, sum(costs) / len(counted) / 2):
+            costs = [asked[is_query, each] for each in counted]
+            due = sum(min(0.25, sum(each) / 2) for each in costs) / len(counted)
+            if sum(map(len, costs)) >= len(counted) and share < due:
                 kind = f"{'queries' if is_query else 'commands'} starve in a flood"
                 yield Violation(5, kind, last.started, f"{share:.1%} of the capacity, in the flood from {first}")
 
