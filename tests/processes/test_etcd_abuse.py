@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import resource
+import select
 import socket
 import sys
 import tempfile
@@ -62,6 +63,18 @@ class HostileClientTests(SynchronousTestCase):
             self.assertTrue(data, received[-500:])
             received += data
 
+    def wait_for_resets(self, connections: list[socket.socket], count: int) -> None:
+        """Waits until the node has reset this many of the connections, without reading from any."""
+        poller = select.poll()
+        for connection in connections:
+            poller.register(connection, select.POLLHUP)
+        while count > 0:
+            ready = poller.poll(TIMEOUT * 1000)
+            self.assertTrue(ready, f"{count} more should have been disconnected")
+            for descriptor, _ in ready:
+                poller.unregister(descriptor)
+            count -= len(ready)
+
     def test_memory_is_bounded_with_thousands_of_watches_leases_and_unread_responses(self) -> None:
         with self.node.running() as process:
             watches = []
@@ -87,6 +100,9 @@ class HostileClientTests(SynchronousTestCase):
             self.call("kv/put", {"key": b64("flag")})
             for connection in watches:
                 self.wait_for(connection, b'"events"')
+            # Each holds more than 1 MiB of the limit of 64. Until the others are disconnected, a client that reads
+            # slowly may be the one that has held memory the longest, and be disconnected, too.
+            self.wait_for_resets(not_reading, len(not_reading) - 64)
             self.assertEqual(len(self.call("kv/range", large)["kvs"]), 24)
             [peak] = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{process.pid}/status").read_text(encoding="ascii"))
             self.assertLess(int(peak), MAX_MEMORY_KIB)
