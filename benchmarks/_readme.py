@@ -14,6 +14,8 @@ __all__ = ["README", "with_table"]
 
 README: Final = ROOT / "README.md"
 _HEADING: Final = "Three nodes, two cores; compare only within rows"
+_NOISE: Final = 0.1
+"""Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
 
 def with_table(text: str, results: Mapping[str, Any]) -> str:
@@ -64,11 +66,11 @@ def _lines(results: Mapping[str, Any]) -> list[list[str]]:
 
 
 def _cells(pairs: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
-    """Return a cell with our figure of each pair, and one with the peer's: two digits, and the better one in bold."""
+    """Return a cell with our figure of each pair, and one with the peer's: two digits, and a clear winner in bold."""
     shown = []
     for pair in pairs:
         rounded = [_two_digits(each) for each in pair]
-        winner = best(rounded) if rounded[0] != rounded[1] else None
+        winner = best(rounded) if max(rounded) > min(rounded) * (1 + _NOISE) else None
         shown.append([f"**{each:,g}**" if each == winner else f"{each:,g}" for each in rounded])
     return [" / ".join(cell) for cell in zip(*shown, strict=True)]
 
