@@ -48,6 +48,7 @@ def settings() -> dict[str, Any]:
         **LONG_TIMEOUTS,
         "snapshot_policy": "never",
         "max_in_snapshot_log_to_keep": _KEPT,
+        "_large_snapshot_bytes": 1 << 40,  # behind a large snapshot, the log keeps more than that
         # With this interval, a stall of more than 50 ms makes the probe late by more than 45 ms.
         "_loop_probe_interval_ms": 5,
     }
