@@ -3,7 +3,6 @@
 import asyncio
 import threading
 from functools import partial
-from unittest import TestCase
 from unittest.mock import patch
 
 from twisted.internet.defer import Deferred
@@ -11,11 +10,12 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python import threadable
 from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus._adapters.reactor import private_reactor
 
 
-class PrivateReactorCallTests(TestCase):
+class PrivateReactorCallTests(SynchronousTestCase):
     def test_call_runs_the_function_in_another_thread_and_returns_the_result_of_its_deferred(self) -> None:
         reactor = private_reactor()
         self.assertNotEqual(
@@ -83,6 +83,7 @@ class PrivateReactorCallTests(TestCase):
             private_reactor().call(log)
         self.assertRegex(logs.output[0], r"\A[ -~]{,3000}\nValueError: \?\[2J[ -~]{,3000}\Z")
         self.assertIn(error, logs.records[0].exc_info or ())
+        self.flushLoggedErrors(ValueError)
 
     def test_private_reactor_does_not_become_the_io_thread_of_twisted(self) -> None:
         self.assertFalse(private_reactor().call(threadable.isInIOThread))
