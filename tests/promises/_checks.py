@@ -19,6 +19,8 @@ _ANSWERS: Final = ("ok", "AccountClosed", "ZeroDivisionError", "NewBug")
 _REFUSALS: Final = ("Overloaded", "DeadlineExceeded")
 _CRASHES: Final = ("crash", "power loss")
 _SLOW_SECONDS: Final = 0.5
+_BATCH_SECONDS: Final = 0.025
+"""The commands of a batch start within this time."""
 _COMMIT_SECONDS: Final = 0.1
 """A batch, a round trip and a reply, with the longest delay of any plan."""
 _REPLY_SECONDS, _REPLY_SHARE = 0.3, 0.2
@@ -221,12 +223,14 @@ def _is_near_miss(run: Run, call: Call) -> bool:
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call.
 
-    The leader only estimates what it can run in time, so one call in 500 may also be on its way to the log at its end.
-    That share is rounded up, because calls that share an entry miss their timeouts together.
+    The leader only estimates what it can run in time, so a batch may also be on its way to the log when its calls end.
+    That may happen once for every 500 calls, rounded up.
     """
     runs = [(run.time, history.calls[run.id - 1]) for run in history.runs if run.id > 0]
-    near_misses = {run.id for run in history.runs if run.id > 0 and _is_near_miss(run, history.calls[run.id - 1])}
-    allowed = ceil(len(runs) / 500)
+    near_misses = {
+        run.id: run.time for run in history.runs if run.id > 0 and _is_near_miss(run, history.calls[run.id - 1])
+    }
+    allowed, late_batches = ceil(len(runs) / 500), list[float]()
     for call in history.calls:
         span = call.started, call.ended
         is_overdue = call.outcome != "lost" and call.ended > call.started + call.timeout + 0.1
@@ -237,8 +241,11 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
         if server.backlog(*span) < call.timeout / 2:
             yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
         elif not _is_refused(call) and not _meets(history.outages + _slow_for(call, runs), *span):
-            if call.is_in_doubt and call.id in near_misses and allowed:
-                allowed -= 1
+            ran_at = near_misses.get(call.id) if call.is_in_doubt else None
+            if ran_at is not None and any(abs(ran_at - each) <= _BATCH_SECONDS for each in late_batches):
+                continue
+            if ran_at is not None and len(late_batches) < allowed:
+                late_batches.append(ran_at)
             else:
                 yield Violation(5, f"{_subject(call)} ends with {call.outcome} at a high load", call.ended, str(call))
 

@@ -8,6 +8,7 @@ import pytest
 
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.node._classes import _tasks
+from zlayer_consensus.node._execution._backlog import Backlog
 from zlayer_consensus.node._writes._proposals import Proposals
 from zlayer_consensus.raft import NewEntry
 
@@ -69,6 +70,16 @@ def kinds_of_violations(plan: Plan) -> set[str]:
 def test_work_of_queries_does_not_hide_that_commands_starve(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Proposals, "check_limits", Mock(side_effect=Overloaded("proposals", 0)))
     assert "commands starve in a flood" in kinds_of_violations(two_floods(is_database=True))
+
+
+@pytest.mark.slow
+def test_allowance_for_late_batches_does_not_hide_a_leader_that_refuses_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    plan = Plan(Setup(), [Episode([Step(0, Flood("leader", "deposit", 2.5, 0.02, 1, duration=4))])])
+    assert not kinds_of_violations(plan)
+    monkeypatch.setattr(Backlog, "check", Mock())
+    assert "a command of a member ends with OutcomeUnknown at a high load" in kinds_of_violations(plan)
 
 
 @pytest.mark.slow
