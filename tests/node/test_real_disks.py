@@ -23,7 +23,10 @@ from zlayer_consensus.storage import IFile, RealFileSystem
 class FailingSync(RealFileSystem):
     """The real file system, except that the sync that decrements ``left`` to 0 fails."""
 
-    left = 0
+    def __init__(self) -> None:
+        super().__init__()
+        self.left = 0
+        self.unclosed: set[FailingFile] = set()
 
     def create(self, path: str) -> IFile:
         return FailingFile(self, super().create(path))
@@ -36,9 +39,14 @@ class FailingSync(RealFileSystem):
 class FailingFile:
     def __init__(self, files: FailingSync, file: IFile) -> None:
         self.path = file.path
-        self.write, self.zero, self.resize, self.close = file.write, file.zero, file.resize, file.close
+        self.write, self.zero, self.resize = file.write, file.zero, file.resize
         self._files = files
         self._file = file
+        files.unclosed.add(self)
+
+    def close(self) -> None:
+        self._files.unclosed.discard(self)
+        self._file.close()
 
     def sync(self) -> None:
         self._files.left -= 1
@@ -94,6 +102,7 @@ class FailedSyncTests(TestCase):
         cause = await stopped
         assert isinstance(cause, StorageFailed)
         self.assertEqual("sync", cause.operation)
+        self.assertEqual([each.path for each in files.unclosed], [], "a program that restarts its node would leak them")
         self.flushLoggedErrors()
         return acknowledged
 

@@ -21,6 +21,16 @@ def synced(file: IFile) -> Iterator[IFile]:
 
 
 @contextmanager
+def closed_on_error(file: IFile) -> Iterator[None]:
+    """Close a file if the block fails before it has an owner."""
+    try:
+        yield
+    except Exception:
+        file.close()
+        raise
+
+
+@contextmanager
 def replacing(files: IFileSystem, path: str) -> Iterator[IFile]:
     """Create or replace a file durably and atomically: after a crash, either the old or the new one exists."""
     temporary = f"{path}.tmp"

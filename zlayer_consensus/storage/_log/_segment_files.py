@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from ...errors import StorageFull
+from .._file_operations import closed_on_error
 from .._files import DiskSpace, IFile, IFileSystem
 from .segment import Segment, SegmentHeader, encode_header, segment_name
 
@@ -56,7 +57,8 @@ class SegmentFiles:
         if not (self.full and self._has_reserve_of(least)):
             try:
                 file, header = self._prepare(header)
-                return self._name(self._spare_path(header.seq), header), file
+                with closed_on_error(file):
+                    return self._name(self._spare_path(header.seq), header), file
             except StorageFull:
                 self.full = True
                 if not self._has_reserve_of(least):
@@ -66,14 +68,15 @@ class SegmentFiles:
         size = fs.size(self._reserve)
         header = header._replace(size=size)
         file = fs.open(self._reserve)
-        # The reserve can be a purged segment, or be damaged. Anything but zeros after the records counts as damage.
-        for at in range(0, size, _SPARE_STEP):
-            chunk = fs.read(self._reserve, at, _SPARE_STEP)
-            if chunk.count(0) != len(chunk):
-                file.zero(at, len(chunk))
-        file.write(0, encode_header(header))
-        file.sync()
-        return self._name(self._reserve, header), file
+        with closed_on_error(file):
+            # The reserve can be a purged segment, or be damaged. Anything but zeros after the records counts as damage.
+            for at in range(0, size, _SPARE_STEP):
+                chunk = fs.read(self._reserve, at, _SPARE_STEP)
+                if chunk.count(0) != len(chunk):
+                    file.zero(at, len(chunk))
+            file.write(0, encode_header(header))
+            file.sync()
+            return self._name(self._reserve, header), file
 
     def holds_reserve(self) -> bool:
         """Return whether there is a usable reserve. On a full disk it may be a small one."""
@@ -92,8 +95,7 @@ class SegmentFiles:
         return fs.exists(self._reserve) and fs.size(self._reserve) >= size
 
     def _prepare(self, header: SegmentHeader) -> tuple[IFile, SegmentHeader]:
-        file, filled = self._spare if self._spare is not None else (self._create_spare(header.seq), 0)
-        self._spare = None
+        file, filled = self._open_spare(header.seq)
         try:
             if filled < header.size:
                 file.zero(filled, header.size - filled)
@@ -102,9 +104,9 @@ class SegmentFiles:
             file.write(0, encode_header(header))
             file.sync()
         except StorageFull:
-            file.close()
-            self._file_system.remove(self._spare_path(header.seq))
+            self._drop_spare()
             raise
+        self._spare = None
         return file, header
 
     def _name(self, temporary: str, header: SegmentHeader) -> Segment:
@@ -121,14 +123,14 @@ class SegmentFiles:
 
     def extend_spare(self, seq: int) -> None:
         """Prepare another part of the file of segment ``seq``, so that no write has to wait for all of it."""
-        file, filled = self._spare if self._spare is not None else (self._create_spare(seq), 0)
+        file, filled = self._open_spare(seq)
         step = min(_SPARE_STEP, self.segment_bytes - filled)
         try:
             file.zero(filled, step)
             file.sync()
         except StorageFull:
             # Not an error yet: when the segment is needed, there may be space again, and there is the reserve.
-            self._spare, self.full = (file, filled), True
+            self.full = True
             self._drop_spare()
             return
         self._spare = file, filled + step
@@ -192,8 +194,11 @@ class SegmentFiles:
     def _spare_path(self, seq: int) -> str:
         return f"{self._wal}/{seq:016x}.tmp"
 
-    def _create_spare(self, seq: int) -> IFile:
-        path = self._spare_path(seq)
-        if self._file_system.exists(path):
-            self._file_system.remove(path)
-        return self._file_system.create(path)
+    def _open_spare(self, seq: int) -> tuple[IFile, int]:
+        """Return the file of the next segment, and how much of it is prepared. :meth:`close` closes it."""
+        if self._spare is None:
+            path = self._spare_path(seq)
+            if self._file_system.exists(path):
+                self._file_system.remove(path)
+            self._spare = self._file_system.create(path), 0
+        return self._spare

@@ -9,7 +9,7 @@ from typing import Concatenate, ParamSpec, TypeVar
 
 from ...errors import InvariantBroken, LogCompacted, StorageFailed
 from ...raft import Entry, LogWrite, RecoveredState, RunId
-from .._file_operations import sync_parent
+from .._file_operations import closed_on_error, sync_parent
 from .._files import DiskSpace, IFile, IFileLock, IFileSystem
 from .._interfaces import Identity
 from ._packing import RecordBuilder, pack_writes
@@ -271,9 +271,10 @@ class LogWriter:
         segment, file = self._files.create(header, wanted)
         assert self._file is not None
         seal = encode_seal_record(old, index.summary)
-        self._file.write(old.end, seal)
-        self._file.sync()
-        self._file.close()
+        with closed_on_error(file):
+            self._file.write(old.end, seal)
+            self._file.sync()
+            self._file.close()
         old.sealed, old.seal_bytes = True, len(seal)
         index.segments.append(segment)
         self._file, self._closed = file, True
