@@ -482,8 +482,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             _log.info("{line}", line=line)
         if config.exposure:
             _log.warn("{line}", line=config.exposure)
-        for warning in config.warnings:
-            _log.info("{warning}", warning=warning)
+        for line in config.warnings:  # trial takes an event with the field "warning" for one of Python's, and fails
+            _log.info("{line}", line=line)
         for name, bound in self._bound.items():
             endpoint, address = getattr(config, f"{name}_endpoint"), getattr(config, f"{name}_address")
             near = loopback_warning(endpoint, getattr(bound, "host", ""), address)
