@@ -198,6 +198,8 @@ class AbuseTests(SynchronousTestCase):
         return cls.send("client", request("GET", path, {}))[0]
 
     def setUp(self) -> None:
+        if not hasattr(self, "cluster"):
+            self.skipTest("needs pytest: these tests share one node, and trial does not call setUpClass")
         self.writes = 0
         self.before = self.state()
         status = json.loads(self.get("/v1/status").body)
