@@ -57,7 +57,8 @@ def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
         own = inspect.cleandoc(constructor.__doc__ or "") if inspect.isfunction(constructor) else ""
         if PRIVATE not in own and not hasattr(value, "__members__"):  # nobody calls an enum
             yield name, documented(value, f"{inspect.getdoc(value)}\n\n{own}")
-        for member, method in inspect.getmembers(value, inspect.isroutine):
+        # isroutine is also true of a cached_property.
+        for member, method in inspect.getmembers(value, lambda each: inspect.isroutine(each) and callable(each)):
             text = inspect.getdoc(method) or ""
             is_ours = str(getattr(method, "__module__", "")).startswith(zc.__name__) and PRIVATE not in text
             if is_ours and not member.startswith(("_", "test_")) and not is_provisional(value, member):
