@@ -214,7 +214,8 @@ class Output:
     @contextmanager
     def progress(self, length: int, label: str) -> Iterator[Callable[[int], None]]:
         """Show a progress bar on standard error, if that is a terminal; yield the function that advances it."""
-        if sys.stderr is None or not sys.stderr.isatty():
+        # A bar without any steps would stay at 0 %, as if the work had been cut short.
+        if length <= 0 or sys.stderr is None or not sys.stderr.isatty():
             yield lambda _steps: None
             return
         with click.progressbar(length=length, label=label, file=sys.stderr) as bar:

@@ -314,6 +314,13 @@ class TerminalTests(CliTestCase):
         self.assertNotIn("\x1b", plain.output)
 
     @pytest.mark.slow
+    def test_verify_shows_no_progress_bar_if_no_segment_is_left_to_read(self) -> None:
+        make_log(self.data, 1)
+        code, shown = self.on_terminal("verify", str(self.data))
+        self.assertEqual(0, code, shown)
+        self.assertNotIn("verifying segments", shown)
+
+    @pytest.mark.slow
     def test_verify_succeeds_with_closed_standard_output_and_error(self) -> None:
         """Some supervisors close the descriptors that they do not use."""
         make_log(self.data, 10)
