@@ -11,7 +11,7 @@ import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
-from itertools import pairwise
+from itertools import count, pairwise
 from operator import methodcaller
 from pathlib import Path
 from types import SimpleNamespace
@@ -547,6 +547,34 @@ class QueryThreadTests(MachineTestCase):
         self.write(70)
         thread.release()
         self.assertEqual(self.successResultOf(digest), expected)
+
+
+class DigestPauseTests(MachineTestCase):
+    def pauses_beside(self, *commands: str) -> int:
+        """Return how often the digest of a database of 20 MB pauses, if these commands are applied meanwhile."""
+        for key in range(40):
+            self.apply(f"INSERT INTO t VALUES ({key}, zeroblob(500000))")
+        expected = self.successResultOf(self.machine.state_digest())
+        pauses: list[float] = []
+        self.patch(_contents, "time", SimpleNamespace(monotonic=partial(next, count()), sleep=pauses.append))
+        thread = self.machine._digests = HeldExecutor()
+        digest = self.machine.state_digest()
+        for command in commands:
+            self.apply(command)
+        thread.release()
+        self.assertEqual(self.successResultOf(digest), expected)
+        return len(pauses)
+
+    def test_digest_pauses_for_commands(self) -> None:
+        self.assertGreaterEqual(self.pauses_beside("INSERT INTO t VALUES (100, 1)"), 40)
+
+    def test_digest_does_not_pause_without_commands(self) -> None:
+        """A node that starts waits for such a digest."""
+        self.assertEqual(self.pauses_beside(), 0)
+
+    def test_digest_does_not_pause_if_the_wal_is_long(self) -> None:
+        commands = [f"INSERT INTO t VALUES ({key}, zeroblob(500000))" for key in range(100, 112)]
+        self.assertEqual(self.pauses_beside(*commands), 0)
 
 
 class ClosingTests(MachineTestCase):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import shutil
 import sqlite3
+import time
+from collections.abc import Callable
 from contextlib import closing, suppress
 from hashlib import sha256
 from typing import Any, Final
@@ -30,6 +32,8 @@ _SPARE_BYTES: Final = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
 _CHECK_CACHE_SHARE, _CHECK_CACHE_BYTES = 1 / 6, 256 << 20
 """A check looks each row up in each index, in random order. So its cache has a share of the database, up to a limit."""
+_HASH_SECONDS: Final = 0.01
+"""How long rows are hashed at a time, and how long the pause after that lasts if commands need one."""
 _COLUMNS_PER_SELECT: Final = 1000
 """A table can have as many columns as a result, which then has no room for the rowid."""
 _WHOLE_BYTES, _TABLE_GROUPS = 16, 23
@@ -97,19 +101,22 @@ def columns_of(database: Connection) -> list[str]:
     return names
 
 
-def digest(reader: Connection) -> bytes:
-    """Hash the schema, and all rows with their rowids. Short hashes of these parts follow."""
+def digest(reader: Connection, must_pause: Callable[[], bool] = bool) -> bytes:
+    """Hash the schema, and all rows with their rowids. Short hashes of these parts follow.
+
+    :param must_pause: returns whether to leave half of the time to other threads. Hashing takes the interpreter's lock
+        for every row, and a command has to wait for that lock after each of its calls of SQLite.
+    """
     parts = [sha256(encode(schema_of(reader))), *(sha256() for _ in range(_TABLE_GROUPS))]
     for number, table in enumerate(tables_of(reader)):
         part, (values, ending) = parts[1 + number % _TABLE_GROUPS], _select(reader, table)
         for start in range(0, len(values), _COLUMNS_PER_SELECT):
             some = values[start : start + _COLUMNS_PER_SELECT]
             try:
-                part.update(_hash_rows(reader, some, ending))
+                part.update(_hash_rows(reader, some, ending, must_pause))
             except UnicodeDecodeError:  # SQLite does not enforce valid UTF-8
-                part.update(
-                    _hash_rows(reader, [f"iif(typeof({v}) = 'text', CAST({v} AS BLOB), {v})" for v in some], ending)
-                )
+                as_blobs = [f"iif(typeof({v}) = 'text', CAST({v} AS BLOB), {v})" for v in some]
+                part.update(_hash_rows(reader, as_blobs, ending, must_pause))
     digests = [each.digest() for each in parts]
     return sha256(b"".join(digests)).digest()[:_WHOLE_BYTES] + b"".join(each[:2] for each in digests)
 
@@ -126,11 +133,15 @@ def explain(tables: list[str], one: bytes, other: bytes) -> str:
     )
 
 
-def _hash_rows(reader: Connection, values: list[str], ending: str) -> bytes:
-    total = sha256()
+def _hash_rows(reader: Connection, values: list[str], ending: str, must_pause: Callable[[], bool]) -> bytes:
+    total, end = sha256(), time.monotonic() + _HASH_SECONDS
     with reader.scan(f"SELECT {', '.join(values)} {ending}") as rows:
         for row in rows:
             total.update(encode(row))
+            if time.monotonic() >= end:
+                if must_pause():
+                    time.sleep(_HASH_SECONDS)
+                end = time.monotonic() + _HASH_SECONDS
     return total.digest()
 
 

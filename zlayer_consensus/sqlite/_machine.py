@@ -231,8 +231,18 @@ class DatabaseMachine(ClassMachine):
             raise ValueError(f"the database is damaged: {damage}")
 
     def state_digest(self) -> Deferred[bytes]:
-        """See :meth:`IStateDigest.state_digest`."""
-        return self._jobs.start(self._digests, _contents.digest)
+        """See :meth:`IStateDigest.state_digest`.
+
+        It gives way to commands once there are any. Their write-ahead log grows until it ends, so it does that only
+        while the log is less than a quarter of the database.
+        """
+        writer = self._writer
+        pages_at_start, most_bytes = writer.log_pages, _contents.file_bytes(writer.path) // 4
+
+        def must_pause() -> bool:
+            return writer.log_pages != pages_at_start and writer.log_pages * writer.page_bytes < most_bytes
+
+        return self._jobs.start(self._digests, partial(_contents.digest, must_pause=must_pause))
 
     def explain(self, one: bytes, other: bytes) -> str:
         """See :meth:`IEvaluatingMachine.explain`."""
