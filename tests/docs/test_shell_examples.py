@@ -174,8 +174,8 @@ class DocumentedCommandTests(SynchronousTestCase):
         expected = [" 1 passed", *(f"^working on {each}$" for each in ("hello", "urgent", "deployed", "changed"))]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         [shown] = [output for _, output in examples("tutorial") if output]
-        for line in filter(None, shown.replace("…", "").splitlines()):  # two programs print these, in any order
-            self.assertRegex(printed, re.sub(r"\w*\d\w*", r"\\w+", re.escape(line)))
+        for line in shown.splitlines():  # two programs print these, in any order
+            self.assertRegex(printed, re.sub(r"\w*\d\w*", r"\\w+", re.escape(line)).replace("…", ".*"))
         self.assertIn("the deploy has ended with 9", printed)
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
