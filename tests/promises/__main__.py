@@ -8,7 +8,7 @@ import sys
 from collections import defaultdict
 from concurrent.futures import ProcessPoolExecutor
 
-from ._plan import draw, reduce, report, run
+from ._plan import draw, first_violations, reduce, report
 
 
 def _seeds(text: str) -> range:
@@ -16,12 +16,6 @@ def _seeds(text: str) -> range:
     if not (seeds := range(int(first), int(last or first) + 1)):
         raise ValueError(text)
     return seeds
-
-
-def _violations(seed: int) -> dict[str, str]:
-    """Return the first violation of each kind."""
-    found = reversed(run(draw(seed)).violations)
-    return {each.kind: f"promise {each.promise} at {each.time:.2f} s: {each.kind}: {each.text}" for each in found}
 
 
 def main() -> int:
@@ -33,7 +27,7 @@ def main() -> int:
     options = parser.parse_args()
     seeds, broken = [seed for each in options.seeds for seed in each], defaultdict[str, list[int]](list)
     with ProcessPoolExecutor(options.jobs) as pool:
-        for seed, violations in zip(seeds, pool.map(_violations, seeds), strict=True):
+        for seed, violations in zip(seeds, pool.map(first_violations, seeds), strict=True):
             for kind, text in violations.items():
                 broken[kind].append(seed)
                 print(f"seed {seed}: {text}", flush=True)

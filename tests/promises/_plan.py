@@ -146,6 +146,12 @@ def _run(plan: Plan, log_observers: list[Any]) -> History:
     return history
 
 
+def first_violations(seed: int) -> dict[str, str]:
+    """Run a seed, and return the first violation of each kind."""
+    found = reversed(run(draw(seed)).violations)
+    return {each.kind: f"promise {each.promise} at {each.time:.2f} s: {each.kind}: {each.text}" for each in found}
+
+
 def _without(plan: Plan, steps: list[Step]) -> Plan:
     episodes = [each._replace(steps=[one for one in each.steps if one not in steps]) for each in plan.episodes]
     return plan._replace(episodes=[each for each in episodes if each.steps] or [Episode([])])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
 
+from tests import ROOT
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.node._classes import _tasks
 from zlayer_consensus.node._execution._backlog import Backlog
@@ -118,3 +121,14 @@ def test_report_has_only_the_activity_that_breaks_the_promise() -> None:
     lines = list(report(reduce(plan, kind), kind))
     assert lines[0].startswith("Promise 8 is broken")
     assert [each for each in lines if "at +" in each] == [f"    at +1 s: {too_slow.activity}"]
+
+
+@pytest.mark.slow
+def test_command_runs_seeds_in_processes_that_are_not_forked() -> None:
+    """That is the default on macOS, and since Python 3.14. Such a process does not import a package's ``__main__``."""
+    program = (
+        "import multiprocessing, runpy; multiprocessing.set_start_method('spawn');"
+        "runpy.run_module('tests.promises', run_name='__main__', alter_sys=True)"
+    )
+    printed = subprocess.check_output([sys.executable, "-c", program, "71"], cwd=ROOT, text=True, timeout=300)
+    assert printed == "1 of 1 seeds have kept all promises\n"
