@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import re
 import socket
+import sys
 from typing import Any
+from unittest import mock, skipUnless
 
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
@@ -183,3 +185,10 @@ class SocketTests(TestCase):
         clock.advance(3)
         error: Any = await self.assertFailure(call, PeerUnreachable)
         self.assertFalse(error.sent)
+
+    @skipUnless(sys.platform == "linux", "the number of the option is known only for Linux")
+    async def test_unread_upload_fails_as_not_sent_if_python_lacks_the_name_of_the_socket_option(self) -> None:
+        """The builds of conda-forge do."""
+        self.enterContext(mock.patch.dict(vars(socket)))
+        vars(socket).pop("TCP_NOTSENT_LOWAT", None)
+        await self.test_upload_that_the_node_never_reads_fails_as_not_sent()

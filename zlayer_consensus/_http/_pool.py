@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import math
 import os
-import socket
 from collections import defaultdict
 from collections.abc import Hashable
-from contextlib import suppress
 from copy import copy
 from functools import partial
 from types import SimpleNamespace
@@ -26,6 +24,7 @@ from twisted.web.client import URI, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory, IClientRequest, IResponse
 from zope.interface import implementer
 
+from .._util.sockets import limit_unsent_bytes
 from ..tls import is_tls_error, secured, tls_reason
 from ._congestion import use_bbr
 from ._resolver import NamedEndpoint, Names
@@ -33,7 +32,6 @@ from ._resolver import NamedEndpoint, Names
 if TYPE_CHECKING:
     from ..tls import ClientTls, PeerTls
 
-_UNSENT_BYTES: Final = 64 << 10
 _MAX_HEAD_BYTES: Final = 256 << 10
 """The most that may arrive before a response's body. Twisted limits the length of headers, but not their number."""
 
@@ -147,9 +145,7 @@ class _SocketOptions:
         """Set the options on a protocol's socket, and return the protocol."""
         if ISystemHandle.providedBy(protocol.transport):
             handle: Any = protocol.transport.getHandle()
-            # Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a silent peer.
-            with suppress(AttributeError, OSError):  # not every system has this option
-                handle.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+            limit_unsent_bytes(handle)
             if self._bbr and (reason := use_bbr(handle)) and not self._warned:
                 self._warned = True
                 text = "Connections to peers cannot use BBR, so they will be slow if packets are lost: {reason}"

@@ -23,6 +23,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 from ..._calls.waiting import Event, Waiter, wait
 from ..._util.descriptors import identity_of
 from ..._util.monotonic import monotonic_source
+from ..._util.sockets import limit_unsent_bytes
 from ...errors import ClientClosed
 from ._driver import CLOSED_BY_PEER, IDLE_CONNECTIONS, IDLE_TIMEOUT, Exchange
 from ._names import Address, Names
@@ -99,9 +100,7 @@ class Connection:
         """Start to connect."""
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        # Otherwise a socket takes megabytes at once, and an upload on a slow link looks like a silent peer.
-        with suppress(AttributeError, OSError):  # not every system has this option
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _CHUNK_BYTES)
+        limit_unsent_bytes(self._socket)
         if (code := self._socket.connect_ex(address)) not in (0, errno.EINPROGRESS, errno.EAGAIN):
             raise OSError(code, "")
 

@@ -1,0 +1,23 @@
+"""Socket options that the connections of peers and of all clients share."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from contextlib import suppress
+from typing import Final
+
+_UNSENT_BYTES: Final = 64 << 10
+_LINUX_TCP_NOTSENT_LOWAT: Final = 25
+"""A Python that was built with the headers of an old Linux, as that of conda-forge is, lacks the name."""
+
+
+def limit_unsent_bytes(connection: socket.socket) -> None:
+    """Let a TCP socket accept little more than it can send, if the system has an option for that.
+
+    Otherwise it takes megabytes at once, and an upload on a slow link looks like a silent peer.
+    """
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", _LINUX_TCP_NOTSENT_LOWAT if sys.platform == "linux" else None)
+    if option is not None:
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, option, _UNSENT_BYTES)
