@@ -2,7 +2,7 @@
 
 - ``clock``, ``monotonic``, ``backoff``, ``histogram``: time.
 - ``addresses``, ``node_ids``, ``text``, ``variables``: names and texts.
-- ``descriptors``, ``sync``, ``threads``: the operating system.
+- ``descriptors``, ``sockets``, ``sync``, ``threads``: the operating system.
 - ``own_context``: context variables for the application's functions.
 - ``ordered_map``: sorted keys, for the store and for indexes.
 - ``exports``, ``functions``, ``version``: lazy imports, checks of an application's functions, and our version.
