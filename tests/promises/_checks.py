@@ -80,7 +80,11 @@ class _IdealServer:
     """Runs all calls at half the speed, and none without a leader. It drops those that would start too late."""
 
     def __init__(self, history: History) -> None:
-        work = [(each.started, 2 * max(each.cost, _slow(each)), each.timeout) for each in history.calls]
+        work = [
+            (time, 2 * max(each.cost, _slow(each)), each.timeout)
+            for each in history.calls
+            for time in _arrivals(history, each)
+        ]
         stalls = history.replacements + [each for each in history.outages if each.kind == "pause"]
         self._times, self._backlogs = [0.0], [0.0]
         for time, seconds, timeout in sorted(work):
@@ -96,6 +100,12 @@ class _IdealServer:
         """Return the most seconds of work that it has at any time between two others."""
         first, last = bisect_right(self._times, start), bisect_right(self._times, end)
         return max([self._at(start, first - 1), *self._backlogs[first:last]])
+
+
+def _arrivals(history: History, call: Call) -> list[float]:
+    """Return when a call is sent. A client of a single member sends all pending calls again when that has restarted."""
+    restarts = history.start_times.get(member_of(call.at), []) if is_client(call.at) else []
+    return [call.started, *(each for each in restarts if call.started < each < call.ended)]
 
 
 def _slow(call: Call) -> float:

@@ -174,6 +174,7 @@ class Cluster:
         _ = node.when_stopped().addCallback(stopped)
         node.on_role_change(role_changed)
         self.processes[node_id] = process
+        self.history.start_times.setdefault(node_id, []).append(self.now)
         if node_id in self.voters:
             self.history.starts.append((self.now, node_id, release))
         self.network.attach(node.peer_address, node, process.clock.enter)

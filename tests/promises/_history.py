@@ -105,6 +105,7 @@ class History:
     :param outages: the restarts, crashes and pauses.
     :param replacements: when the leader was being replaced, or was migrating.
     :param starts: when a voter was started, its id, and its release.
+    :param start_times: when each member was started, learners included.
     :param floods: the calls of each flood above the capacity.
     :param problems: the kinds that any member has shown at each poll, except for a failed release that it still has.
     :param statements: the balance and the payments of each account at the end.
@@ -117,6 +118,7 @@ class History:
     outages: list[Period] = attrs.Factory(list)
     replacements: list[Period] = attrs.Factory(list)
     starts: list[tuple[float, int, Release]] = attrs.Factory(list)
+    start_times: dict[int, list[float]] = attrs.Factory(dict)
     floods: list[list[Call]] = attrs.Factory(list)
     live_queries: list[LiveQuery] = attrs.Factory(list)
     probations: dict[Release, Probation] = attrs.Factory(dict)

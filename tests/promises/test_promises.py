@@ -16,7 +16,7 @@ from zlayer_consensus.node._writes._proposals import Proposals
 from zlayer_consensus.raft import NewEntry
 
 from ._cluster import Setup
-from ._operations import Rollout
+from ._operations import Fault, Rollout
 from ._plan import Episode, Plan, Step, draw, reduce, report, run
 from ._traffic import Bursts, Flood, LiveQueries, Orders, SlowCalls, Steady
 
@@ -83,6 +83,16 @@ def test_allowance_for_late_batches_does_not_hide_a_leader_that_refuses_nothing(
     assert not kinds_of_violations(plan)
     monkeypatch.setattr(Backlog, "check", Mock())
     assert "a command of a member ends with OutcomeUnknown at a high load" in kinds_of_violations(plan)
+
+
+@pytest.mark.slow
+def test_calls_that_have_waited_for_a_restart_count_as_a_burst() -> None:
+    """The load is a third of the capacity, but the client of the crashed member sends 20 queries when that is back."""
+    flood = Flood("pinned client", "balance", 0.33, 0.12, 10, duration=14)
+    steps = [Step(0, Steady(20, 0, 1)), Step(0, flood, seed=1), Step(1, Fault("crash", "follower", 7.5), seed=1)]
+    history = run(Plan(Setup(), [Episode(steps)]))
+    assert any(each.outcome == "Overloaded" for each in history.calls)
+    assert not history.violations, history.violations
 
 
 @pytest.mark.slow
