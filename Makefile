@@ -61,7 +61,7 @@ coverage: venv ## Report which branches the tests of `make test` never take: mak
 	@$(BIN)/coverage report --show-missing --skip-covered
 
 test-slow: venv ## Run the other tests: the slow ones, and those that need root, Linux, a browser or a system package
-	@$(PYTEST) -m slow $(TESTS)
+	@$(PYTEST) -m slow --durations 30 $(TESTS)
 
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
