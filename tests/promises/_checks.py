@@ -25,6 +25,10 @@ _COMMIT_SECONDS: Final = 0.1
 """A batch, a round trip and a reply, with the longest delay of any plan."""
 _REPLY_SECONDS, _REPLY_SHARE = 0.3, 0.2
 """The lesser of these, the latter of the timeout, is reserved for each reply from one process to another."""
+_ATTEMPT_SECONDS: Final = 3.0
+"""The leader judges a client's command by the time of its attempt, and not by its timeout."""
+_ESTIMATE_SECONDS: Final = 15.0
+"""For so long after its last call, beyond the time of that call, a member remembers how long a method takes."""
 _MAILS_AT_ONCE: Final = 4
 """The default ``concurrency`` of a task."""
 _AFTERMATH: Final = 1.0
@@ -230,6 +234,18 @@ def _is_near_miss(run: Run, call: Call) -> bool:
     return 0 < call.ended - run.time < call.seconds + _COMMIT_SECONDS + reserved
 
 
+def _is_taken_for_slow(call: Call, runs: list[tuple[float, Call]], backlog: float) -> bool:
+    """Return whether a call is refused behind others because three of the last five of its method were slow."""
+    last = [(time, each) for time, each in runs if each.method == call.method and time < call.ended][-5:]
+    slow = sorted(each.seconds for _, each in last if _slow(each))
+    if call.outcome != "Overloaded" or len(slow) < 3:
+        return False
+    time, latest = last[-1]
+    is_remembered = call.started < time + 2 * latest.seconds + _ESTIMATE_SECONDS
+    timeout = min(call.timeout, _ATTEMPT_SECONDS if is_client(call.at) and call.method not in QUERIES else inf)
+    return is_remembered and backlog >= timeout / 4 and backlog + slow[-3] > timeout * 3 / 4
+
+
 def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
     """4 and 5: Only near the capacity are calls refused. An outcome is unknown only around an outage or a slow call.
 
@@ -248,7 +264,7 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
             yield Violation(4, f"{_subject(call)} outlasts its timeout", call.ended, str(call))
         if call.outcome in (*_ANSWERS, "lost") or _is_excused(history, call.at, *span):
             continue
-        if server.backlog(*span) < call.timeout / 2:
+        if (backlog := server.backlog(*span)) < call.timeout / 2 and not _is_taken_for_slow(call, runs, backlog):
             yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
         elif not _is_refused(call) and not _meets(history.outages + _slow_for(call, runs), *span):
             ran_at = near_misses.get(call.id) if call.is_in_doubt else None

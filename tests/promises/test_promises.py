@@ -96,6 +96,21 @@ def test_calls_that_have_waited_for_a_restart_count_as_a_burst() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("slow_calls", "start", "is_refused"), [(3, 16, True), (2, 16, False), (3, 26, False)])
+def test_method_that_was_slow_three_times_is_refused_for_a_while_in_a_flood_of_another(
+    slow_calls: int, start: float, is_refused: bool
+) -> None:
+    steps = [
+        Step(0, SlowCalls("leader", "deposit", slow_calls, 2.5)),
+        Step(start - 4, Flood("leader", "submit", 2, 0.1, 2, duration=13)),
+        Step(start, Bursts("client", "deposit", 1, 1, 0.001, 10)),
+    ]
+    history = run(Plan(Setup(), [Episode(steps)]))
+    assert [each.outcome for each in history.calls if each.seconds == 0.001] == ["Overloaded" if is_refused else "ok"]
+    assert not history.violations, history.violations
+
+
+@pytest.mark.slow
 def test_late_task_has_to_be_in_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse_tasks(proposals: Proposals, entry: NewEntry, timeout: float, is_of_task: bool = False) -> object:
         if is_of_task and proposals._clock.seconds() < 50:
