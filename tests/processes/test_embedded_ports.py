@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.system import TWISTD, child_environment
+from tests.kits.system import TWISTD, child_environment, wait_for
 from zlayer_consensus.errors import ExitCode
 
 pytestmark = pytest.mark.slow
@@ -36,5 +36,7 @@ def test_twistd_fails_and_names_the_port(tmp_path: Path, options: str, exit_on_f
         )
     assert ended.returncode == code
     assert f"tcp:{port}" in (ended.stdout if options == "-ny" else ended.stderr)  # where twistd logs, or the terminal
-    assert not (tmp_path / "data").exists()
+    if options == "-y":  # the daemon reports its failure to the parent process first, and then removes the file
+        wait_for("twistd to remove its pid file", lambda: not (tmp_path / "twistd.pid").exists())
     assert not (tmp_path / "twistd.pid").exists()
+    assert not (tmp_path / "data").exists()
