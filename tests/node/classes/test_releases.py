@@ -171,6 +171,20 @@ class DeployTests(ReleaseTestCase):
         self.assertEqual(self.query(First.count(), self.leader), 1)
         self.assertEqual([node.metrics().release.number for node in (self.leader, new)], [1, 2])  # type: ignore[union-attr]
 
+    def test_member_without_a_majority_serves_stale_reads_only_with_a_recorded_release(self) -> None:
+        self.cluster.settle()
+        self.cluster.stop(self.other)
+        self.kill(self.leader.node_id)
+        old = self.restart(self.one, First)
+        self.assertEqual(self.cluster.result(old.query(First.count(), stale=True)), 1)
+
+        new = self.restart(self.one, Second)
+        self.cluster.error(new.query(Second.count(), stale=True), DeadlineExceeded)
+        self.cluster.error(new.read_state(lambda shop: shop.sold, stale=True), DeadlineExceeded)
+        waiting = new.query(Second.count(), stale=True, timeout=60)
+        self.restart(self.other, Second)
+        self.assertEqual(self.cluster.result(waiting), 1)
+
     def test_follower_does_not_take_a_takeover_for_the_empty_entry_that_it_has_forwarded(self) -> None:
         self.patch(_takeover, "TAKEOVER", b"")  # as version 0.4.0 writes it
         follower = self.cluster.nodes[self.other]
