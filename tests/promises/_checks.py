@@ -290,16 +290,21 @@ def _floods(history: History) -> Iterator[Violation]:
 
     Neither commands nor queries starve: each kind gets a quarter of the capacity, or half of what it asks for.
     What is due is added up second by second, because work that was refused in a burst is not asked for afterwards.
+    A call that is answered within a quarter of its timeout is not due if it runs in a second that is not counted.
     """
-    done, asked = (defaultdict[tuple[bool, int], list[float]](list) for _ in range(2))
+    done = defaultdict[tuple[bool, int], list[float]](list)
+    asked = defaultdict[tuple[bool, int], list[Call]](list)
+    prompt: dict[Call, int] = {}  # with the second in which each has run
     for id, time in {each.id: each.time for each in history.runs if each.id > 0}.items():
         if (call := history.calls[id - 1]).outcome in (*_ANSWERS, "lost") or _slow(call):
             done[call.method in QUERIES, int(time)].append(call.cost)
+        if call.outcome in _ANSWERS and call.ended - call.started < call.timeout / 4:
+            prompt[call] = int(time)
     for call in history.calls if history.floods else ():
         if call.outcome in _ANSWERS or not (
             call.outcome == "lost" or _is_excused(history, call.at, call.started, call.ended)
         ):
-            asked[call.method in QUERIES, int(call.started)].append(call.cost)
+            asked[call.method in QUERIES, int(call.started)].append(call)
     for first, *_, last in (each for each in history.floods if len(each) > 1):
         seconds = range(int(first.started + first.timeout) + 1, int(last.started))
         counted = [each for each in seconds if not _is_excused(history, first.at, each, each + 1)]
@@ -310,7 +315,7 @@ def _floods(history: History) -> Iterator[Violation]:
             kind = f"a flood collapses for {_subject(first)}"
             yield Violation(5, kind, last.started, f"{share:.0%} of the capacity, from {first}")
         for is_query, share in shares.items():
-            costs = [asked[is_query, each] for each in counted]
+            costs = [[call.cost for call in asked[is_query, at] if prompt.get(call, at) in counted] for at in counted]
             due = sum(min(0.25, sum(each) / 2) for each in costs) / len(counted)
             if sum(map(len, costs)) >= len(counted) and share < due:
                 kind = f"{'queries' if is_query else 'commands'} starve in a flood"

@@ -76,6 +76,18 @@ def test_work_of_queries_does_not_hide_that_commands_starve(monkeypatch: pytest.
 
 
 @pytest.mark.slow
+def test_commands_that_wait_for_a_slow_query_at_the_end_of_a_flood_do_not_count_as_starved() -> None:
+    steps = [
+        Step(0, Flood("follower", "balance", 2.5, 0.1, 2, duration=12.5)),
+        Step(10.3, SlowCalls("leader", "balance", 1, 2)),
+        Step(10.4, Bursts("leader", "deposit", 90, 1, 0.001, 10)),
+    ]
+    history = run(Plan(Setup(), [Episode(steps)]))
+    assert {each.outcome for each in history.calls if each.method == "deposit"} == {"ok", "AccountClosed"}
+    assert not history.violations, history.violations
+
+
+@pytest.mark.slow
 def test_allowance_for_late_batches_does_not_hide_a_leader_that_refuses_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
