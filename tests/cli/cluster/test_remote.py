@@ -393,6 +393,24 @@ class ClusterCommandTests(RemoteTestCase):
         step = {"release": release, "ready": False, "not_ready": "it is unfit", "problems": (problem,)}
         self.assertRegex(self.wait_through(step, exit_code=9).stdout, r"(?s)new \(abc\), unfit.*no such table")
 
+    def test_status_waits_for_an_election_that_starts_while_it_queries_the_members(self) -> None:
+        """A leader whose release has failed hands over at once, and exit code 14 would hide that failure."""
+        self.node.membership = Membership.initial([member(1), member(2)])
+        self.members_report(leader=1)
+
+        async def later(*_: object) -> None:
+            self.members_report(leader=2)
+
+        for self.node.problems, exit_code in (((), 0), ((Problem("unfit", "error", "is unfit", "", "", "", 9),), 9)):
+            # Member 1 responds as the leader, but has stepped down when it is asked for the statuses of the others.
+            self.node.leader_id = 1
+            self.node.statuses = {
+                at: structs.replace(each, role="candidate") for at, each in self.node.statuses.items()
+            }
+            with patch.object(_status, "deferLater", later):
+                found = self.run_program("status", "--wait", exit_code=exit_code)
+            self.assertEqual(found.stderr, "waiting for a leader\n")
+
     def test_status_waits_for_the_comparison_that_may_end_an_earlier_alarm_but_reports_a_new_one_at_once(self) -> None:
         alarm = {"problems": (Problem("states_differ", "error", "differs", "", "", "", 7),)}
         restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)

@@ -57,6 +57,12 @@ def lost_majority(responses: Sequence[Response]) -> Finding | None:
     return next(_unavailable(cluster), None) if is_lost else None
 
 
+def is_available(responses: Sequence[Response]) -> bool:
+    """Return whether a leader and a majority of the voters respond, according to the latest of the responses."""
+    best = best_informed(responses)
+    return best is not None and not _ClusterState(responses, best).is_unavailable
+
+
 def works(responses: Sequence[Response]) -> bool:
     """Return whether a leader and a majority of the voters have responded just now, and the leader is ready."""
     best = best_informed(responses)

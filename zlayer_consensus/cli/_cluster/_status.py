@@ -14,7 +14,7 @@ from ...errors import ConsensusError, ExitCode, RequestRefused, WrongCluster
 from ...status import ReleaseStatus, Status
 from .._exit import CommandFailed
 from .._output import Output, printable, size
-from ._doctor_cluster import examine_cluster
+from ._doctor_cluster import examine_cluster, is_available
 from ._finding import first_error, show_findings
 from ._remote import Remote, cluster_command
 from ._survey import Response, best_informed, peer_reports, query_members
@@ -175,14 +175,15 @@ def _not_upgraded(responses: Sequence[Response]) -> str:
 
 
 def _not_compared(responses: Sequence[Response], has_alarm: bool) -> str:
-    """Return what to wait for until every member has been compared since its start; else an empty string.
+    """Return what to wait for until a leader has compared every member since its start; else an empty string.
 
     A new release of a class cannot make members differ, so there a comparison is awaited only to end an alarm.
     """
     statuses = _statuses(responses).values()
     leaders = [status for status in statuses if status.role == "leader"]
     leader = max(leaders, key=lambda status: status.term, default=None)
-    if leader is None:
+    # It may have stepped down since it responded, as after a failed release. The report would then show an outage.
+    if leader is None or not is_available(responses):
         return "a leader"
     if (leader.release and not has_alarm) or leader.digest is None or (compared := leader.digest.compared) is None:
         return ""
