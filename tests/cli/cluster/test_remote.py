@@ -411,6 +411,14 @@ class ClusterCommandTests(RemoteTestCase):
                 found = self.run_program("status", "--wait", exit_code=exit_code)
             self.assertEqual(found.stderr, "waiting for a leader\n")
 
+    def test_status_waits_for_a_member_that_has_no_quorum_although_it_is_ready_or_unfit(self) -> None:
+        lost = Problem("no_quorum", "error", "has had no quorum", "", "", "", 14)
+        unfit = Problem("unfit", "error", "runs no methods", "", "", "", 9)
+        failed = {"release": ReleaseStatus("abc", 0, 1, unfit="no such table"), "ready": False, "not_ready": "unfit"}
+        found = self.wait_through({"problems": (lost,)}, {})
+        self.assertEqual(found.stderr, "waiting for node-1: it has no quorum\n")
+        self.wait_through(failed | {"problems": (lost, unfit)}, failed | {"problems": (unfit,)}, exit_code=9)
+
     def test_status_waits_for_the_comparison_that_may_end_an_earlier_alarm_but_reports_a_new_one_at_once(self) -> None:
         alarm = {"problems": (Problem("states_differ", "error", "differs", "", "", "", 7),)}
         restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)

@@ -130,15 +130,21 @@ def _awaited(responses: Sequence[Response]) -> str:
     if not best.members:
         reasons = (problem.text for problem in best.problems if problem.kind == "release_differs")
         return f"{best.name}: {next(reasons, best.not_ready)}"
-    problems = {
-        node_id: "" if _has_failed(status) else status.not_ready for node_id, status in _statuses(responses).items()
-    }
+    problems = {node_id: _why_awaited(status) for node_id, status in _statuses(responses).items()}
     errors = {each.address: each.error for each in responses}
     found = {
         member.name: problems.get(member.node_id, errors.get(member.client_address) or "it does not respond")
         for member in best.members
     }
     return "; ".join(f"{name}: {problem}" for name, problem in found.items() if problem)
+
+
+def _why_awaited(status: Status) -> str:
+    """Return why a member is waited for; else an empty string."""
+    if status.not_ready and not _has_failed(status):
+        return status.not_ready
+    # A former leader reports this while it is still ready.
+    return "it has no quorum" if any(problem.kind == "no_quorum" for problem in status.problems) else ""
 
 
 def _has_failed(status: Status) -> bool:
