@@ -24,8 +24,9 @@ from .snapshot_load import fill, settings, take_snapshot
 __all__ = ["RAFT", "InterruptedTransfer", "main"]
 
 RAFT = {**settings(), "max_in_snapshot_log_to_keep": 10, "_snapshot_chunk_bytes": 16 << 10}
-_FRACTION = 0.3
-"""The fraction of a snapshot that has arrived when its transfer is interrupted."""
+_EARLIEST, _LATEST = 0.3, 0.7
+"""The range of the fraction of a snapshot that has arrived when its transfer is interrupted."""
+_INSTALLED = "installed the leader's snapshot"
 _SENT = re.compile(r"sending node (\d+) the snapshot at \S+: ([\d,]+) bytes, of which it has ([\d,]+)")
 
 
@@ -118,13 +119,15 @@ class InterruptedTransfer:
                 harness.wait_for_agreement()
             )  # a lagging node would take an identical snapshot, and could resume the transfer
             await take_snapshot(harness, node_id)
-        known = len(self._transfers(leader, down))
+        known, installed = len(self._transfers(leader, down)), self._log(down).count(_INSTALLED)
         harness.restart([down])
         end = time.monotonic() + WAIT_TIMEOUT
         while True:
             sent = self._transfers(leader, down)[known:]
-            if sent and self._received(down) >= sent[0][0] * _FRACTION:
+            if sent and _EARLIEST <= self._received(down) / sent[0][0] <= _LATEST:
                 return down
+            if self._log(down).count(_INSTALLED) > installed:  # this process was stalled, and has missed the transfer
+                return await self._start_transfer(leader)
             harness.check_running()
             if time.monotonic() > end:
                 raise ClusterFailed(f"node {down} is not sent a snapshot: {sent}")
@@ -134,10 +137,13 @@ class InterruptedTransfer:
         await self._harness.cluster.wait_live([node_id], timeout=WAIT_TIMEOUT)
         await self._harness.wait_for_agreement()
 
+    def _log(self, node_id: int) -> str:
+        with open(self._harness.cluster.nodes[node_id].log_path, encoding="utf-8") as file:
+            return file.read()
+
     def _transfers(self, sender: int, peer: int) -> list[tuple[int, int]]:
         """Return the size and starting offset of each transfer that a node has logged."""
-        with open(self._harness.cluster.nodes[sender].log_path, encoding="utf-8") as file:
-            found = _SENT.findall(file.read())
+        found = _SENT.findall(self._log(sender))
         return [(int(size.replace(",", "")), int(had.replace(",", ""))) for to, size, had in found if int(to) == peer]
 
     def _received(self, node_id: int) -> int:

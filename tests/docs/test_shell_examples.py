@@ -206,9 +206,12 @@ class DocumentedCommandTests(SynchronousTestCase):
         )
 
     def test_troubleshooting_commands_report_the_injected_faults(self) -> None:
-        port = "systemctl stop zconsensus; python -m http.server 8001 >/dev/null 2>&1 & sleep 1"
+        port = """
+            systemctl stop zconsensus; python -m http.server 8001 >/dev/null 2>&1 &
+            until curl http://127.0.0.1:8001/ >page 2>&1; do sleep 0.1; done
+        """
         lost = """
-            kill %1; systemctl start zconsensus
+            kill %1; wait %1 2>/dev/null || true; systemctl start zconsensus
             ssh root@10.0.0.2 'rm -r /var/lib/zconsensus; systemctl start zconsensus'
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
             until [[ $(zconsensus doctor) =~ 'member replace' ]]; do sleep 0.1; done

@@ -163,9 +163,8 @@ class CopiedDirectoryTests(DisasterTestCase):
 class DamagedNodeTests(DisasterTestCase):
     """A node with damaged data refuses to start, and is replaced as its last log line says."""
 
-    async def damage_follower(self, cluster: LocalCluster, keys: list[str], damage: Callable[[Path], None]) -> int:
-        """Writes keys, kills a follower, damages its data, and checks that it refuses to start; returns its id."""
-        await self.put(cluster, 1, keys)
+    async def damage_follower(self, cluster: LocalCluster, damage: Callable[[Path], None]) -> int:
+        """Kills a follower, damages its data, and checks that it refuses to start; returns its id."""
         await self.wait_converged(cluster, cluster.nodes)
         leader = await cluster.leader()
         victim = next(node_id for node_id in cluster.nodes if node_id != leader)
@@ -221,7 +220,8 @@ class DamagedNodeTests(DisasterTestCase):
             flip(newest, record.position + 80)
 
         cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
-        await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
+        await self.put(cluster, 1, keys)
+        await self.replace_member(cluster, await self.damage_follower(cluster, flip_bit), keys)
 
     async def test_member_that_lost_its_log_files_refuses_to_start_and_can_be_replaced(self) -> None:
         """A node that has its identity but no log has lost data, so it must not start with an empty log (S-08)."""
@@ -231,7 +231,8 @@ class DamagedNodeTests(DisasterTestCase):
                 path.unlink()
 
         cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
-        await self.replace_member(cluster, await self.damage_follower(cluster, keys, delete_segments), keys)
+        await self.put(cluster, 1, keys)
+        await self.replace_member(cluster, await self.damage_follower(cluster, delete_segments), keys)
 
     async def test_member_with_a_damaged_snapshot_refuses_to_start_and_can_be_replaced(self) -> None:
         """The log has been compacted, so the node cannot rebuild its state without the snapshot (S-16)."""
@@ -243,8 +244,14 @@ class DamagedNodeTests(DisasterTestCase):
         cluster = self.new_cluster({"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 1})
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        keys = [f"key-{n}" for n in range(35)]
-        await self.replace_member(cluster, await self.damage_follower(cluster, keys, flip_bit), keys)
+        keys = [f"key-{n}" for n in range(25)]  # for one snapshot, and far from a second one
+        await self.put(cluster, 1, keys)
+        end = time.monotonic() + WAIT_TIMEOUT
+        for node_id in cluster.nodes:
+            while not (await cluster.status(node_id))["purged"]:  # snapshots are taken in the background
+                self.assertLess(time.monotonic(), end)
+                await cluster.sleep(0.05)
+        await self.replace_member(cluster, await self.damage_follower(cluster, flip_bit), keys)
 
 
 class LostAcknowledgedWritesTests(DisasterTestCase):

@@ -13,6 +13,7 @@ import pytest
 from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.kits.applications.depot import HOSTILE, Archive, Depot, Parcel
+from tests.kits.real_nodes.deployment import request, wait_for
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.web.browser import MISSING, PROGRAMS, start_browser
 from zlayer_consensus import CallFailed, blocking
@@ -31,6 +32,8 @@ class BrowserTestCase(ProcessesTestCase):
         self.cluster = self.new_cluster(token=TOKEN, application=application)
         self.cluster.start(size)
         self.browser = start_browser(self.addCleanup)
+        port = int(self.cluster.nodes[1].client_address.rpartition(":")[2])
+        wait_for(lambda: request(port, path="/ui/")[0] == 200)
 
     def text(self, element: str) -> str:
         return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))
