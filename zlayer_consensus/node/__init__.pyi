@@ -57,7 +57,6 @@ from ._execution._evaluating_machine import QUERY_THREADS as QUERY_THREADS
 from ._execution._evaluating_machine import PausingQuery as PausingQuery
 from ._execution._evaluating_machine import ThreadedQuery as ThreadedQuery
 from ._classes._processor import EvaluatingProcessor as EvaluatingProcessor
-from ._state_machine._processor import StateMachineProcessor as StateMachineProcessor
 from ._classes._entry import decode_calls as decode_calls
 from ._classes._entry import MIGRATION_KINDS as MIGRATION_KINDS
 from ._classes._entry import migrations_in as migrations_in

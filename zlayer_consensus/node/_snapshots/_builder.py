@@ -159,6 +159,8 @@ class SnapshotBuilder(Part):
 
     async def request(self) -> None:
         """Take a snapshot; return once one is published that has at least all entries applied before the call."""
+        if self._applied.is_applying:  # the machine itself asks, and expects the snapshot to have the present entry
+            await self._lifecycle.sleep(0)
         while self._applied.why_unreadable:
             await self._lifecycle.sleep(_CHECK_POLL_SECONDS)
         wanted = self._applied.index
@@ -223,6 +225,7 @@ class SnapshotBuilder(Part):
         applied = self._applied
         if applied.index <= self._published() or self._is_ahead:
             return
+        self._applier.pump_later()  # so nothing is applied in this turn, even if the machine calls the node
         point = SnapshotPoint(
             applied.last, self._core.membership_at(applied.index), applied.time_ms, applied.elapsed_ms
         )
