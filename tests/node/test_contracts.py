@@ -309,6 +309,7 @@ ANY_METHOD: dict[str, Callable[..., Any]] = {
     "not a Deferred": lambda *_: None,
     "raised KeyError": raises,
     "raised OSError": lambda *_: fail(OSError("it fails later")),
+    "CancelledError": lambda *_: fail(CancelledError()),
 }
 NOTHING = giving(lambda _: None)
 LOG_METHODS = ("open", "adopt", "save_run_ids", "write", "space", "read", "purge")

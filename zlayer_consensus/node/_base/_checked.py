@@ -18,7 +18,17 @@ from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, PeerUnreachable, StorageFailed
 from ...network import ENDPOINT_OF, Envelope, INetwork, Progress, RpcRequest
-from ...raft import Entry, HardState, LogId, LogWrite, RecoveredState, RunId, SnapshotPoint
+from ...raft import (
+    AppendRequest,
+    Entry,
+    HardState,
+    HeartbeatRequest,
+    LogId,
+    LogWrite,
+    RecoveredState,
+    RunId,
+    SnapshotPoint,
+)
 from ...storage import DiskSpace, Identity, ILogStore, IStateMachineStore, Manifest
 from ._context import NodeContext
 from ._lifecycle import error_in
@@ -60,7 +70,7 @@ class _StandIn:
         """Call a method that has to return a Deferred. A coroutine will do."""
         try:
             result = getattr(self._target, method)(*arguments)
-        except Exception:  # its caller expects errors in the Deferred
+        except BaseException:  # its caller expects errors in the Deferred
             return fail()
         if isinstance(result, Deferred):
             return result
@@ -98,7 +108,10 @@ class _Storage(_StandIn):
 
         :param allowed: the errors that its contract names, beside those of the toolkit.
         """
-        waiting = self._start(method, *arguments)
+        waiting = self._node.lifecycle.guard(self._start(method, *arguments))
+        return self._watch(waiting, method, check, (CancelledError, *allowed))
+
+    def _watch(self, waiting: Deferred[Any], method: str, check: _Check | None, allowed: _Allowed) -> Any:
         self._waits.begin(waiting, self._target, method)
         return waiting.addBoth(self._ended, waiting, method, check, allowed)
 
@@ -110,7 +123,7 @@ class _Storage(_StandIn):
                     raise _invalid(result, expected)
             except Exception:  # a value of the wrong type can make the check itself fail
                 result = Failure()
-        if isinstance(result, Failure) and not result.check(ConsensusError, CancelledError, *allowed):
+        if isinstance(result, Failure) and not result.check(ConsensusError, *allowed):
             raise self._blame(method, result) from result.value
         return result
 
@@ -155,7 +168,8 @@ class _LogStore(_Storage):
 
     def write(self, write: LogWrite) -> Any:
         self._started += 1
-        return self._defer("write", write, check=partial(self._check_order, self._started))
+        check = partial(self._check_order, self._started)
+        return self._watch(self._start("write", write), "write", check, ())  # the node never cancels it
 
     def _check_order(self, number: int, _result: object) -> str:
         """A write that fires stands for the earlier ones, which would be acknowledged without being durable."""
@@ -297,6 +311,8 @@ class _Network(_StandIn):
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Any:
         waiting = self._start("call", address, envelope, request, timeout, progress)
+        if not isinstance(request, AppendRequest | HeartbeatRequest):  # for these, every failure means the same
+            waiting = self._node.lifecycle.guard(waiting)
         self._waits.begin(waiting, self._target, "call", timeout)
         return waiting.addBoth(self._ended, waiting, address, ENDPOINT_OF[type(request)].reply)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from threading import current_thread, get_ident
 from typing import Any, TypeVar, cast
@@ -186,6 +187,31 @@ class Lifecycle:
                 await self.sleep(_RETRY_SECONDS)
 
         return self.task(persist()).addErrback(lambda _stopped: None)
+
+    def guard(self, foreign: Deferred[T]) -> Deferred[T]:
+        """Return a Deferred with the outcome of one from a machine, a store or a network.
+
+        The node takes ``CancelledError`` for a sign that it has given up the work itself, but other code can raise that
+        error, too. It becomes a ``RuntimeError``, unless the returned Deferred was cancelled, or the node stops.
+        """
+        is_cancelled = False
+
+        def cancel(_: object) -> None:
+            nonlocal is_cancelled
+            is_cancelled = True
+            foreign.cancel()
+
+        def ended(result: Any) -> None:
+            has_failed = isinstance(result, Failure)
+            if has_failed and result.check(CancelledError, asyncio.CancelledError) and not (is_cancelled or self.over):
+                error = RuntimeError("CancelledError, although the node has cancelled nothing")
+                error.__cause__, result = result.value, Failure(error)
+            if not guarded.called:
+                guarded.callback(result)
+
+        guarded: Deferred[T] = Deferred(cancel)
+        _ = foreign.addBoth(ended)
+        return guarded
 
     def cancel_tasks(self) -> None:
         """Cancel all tasks, and fail the sleeps of other coroutines."""

@@ -9,7 +9,7 @@ from functools import partial
 from traceback import FrameSummary
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from twisted.internet.defer import CancelledError, Deferred, fail
+from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
 from ...errors import ConsensusError, ConversionError, DeadlineExceeded, DomainError, NodeStopped, Overloaded
@@ -430,5 +430,5 @@ class ThreadedQueries(Part):
 
 
 def _is_from_method(error: BaseException) -> bool:
-    """Return False for the errors with which a machine refuses or interrupts a query."""
-    return isinstance(error, DomainError | ConversionError) or not isinstance(error, ConsensusError | CancelledError)
+    """Return False for the errors with which a machine refuses a query. The caller of an interrupted one has left."""
+    return isinstance(error, DomainError | ConversionError) or not isinstance(error, ConsensusError)

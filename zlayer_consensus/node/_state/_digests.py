@@ -160,7 +160,7 @@ class Digests(Part):
         """Return the digest of the present state, or ``FAILED``."""
         started, digest = self._clock.seconds(), FAILED
         try:
-            digest = await self._digest()
+            digest = await self._lifecycle.guard(Deferred.fromCoroutine(self._digest()))
         except CancelledError:
             raise
         except ConversionError as error:
