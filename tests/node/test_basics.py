@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -23,6 +24,7 @@ from zlayer_consensus.errors import (
     NotLeader,
     Overloaded,
     ProposalTooLarge,
+    SessionSequenceReused,
 )
 from zlayer_consensus.network import IRaftService
 from zlayer_consensus.node import Applied, ConsensusNode
@@ -43,6 +45,22 @@ class ProposeTests(NodeTestCase):
         self.assertIsInstance(applied, Applied)
         self.assertEqual(applied.result, 5)
         self.assertEqual(applied.index, self.leader.metrics().last_applied)
+
+    def test_apply_gets_the_keys_of_a_plain_command_in_the_callers_order(self) -> None:
+        person = {"name": 1, "id": 2, "city": 3}
+        self.cluster.result(self.follower.propose(["set", "person", person | {"nested": [person]}]))
+        self.cluster.settle()
+        for state in self.cluster.states():
+            self.assertEqual(list(state["person"]), [*person, "nested"])
+            self.assertEqual(list(state["person"]["nested"][0]), list(person))
+
+    def test_repetition_with_the_keys_in_another_order_is_refused_and_not_applied(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        propose = partial(self.leader.propose, session=session, sequence=1)
+        for _ in range(2):
+            self.assertIsNone(self.cluster.result(propose(["set", "key", {"b": 1, "a": 2}])))
+        self.cluster.error(propose(["set", "key", {"a": 2, "b": 1}]), SessionSequenceReused)
+        self.assertEqual(list(self.leader.machine.state["key"]), ["b", "a"])
 
     def test_proposals_from_one_caller_are_applied_in_order(self) -> None:
         """A caller can rely on the order without waiting for each result (H-88)."""

@@ -39,7 +39,7 @@ WAIT_SECONDS: Final = 5.0
 """How long a node holds a wait. Each repetition shows that the node is alive, and still has a leader."""
 
 _LENGTH: Final = struct.Struct(">I")
-_ERRORS: Final = PlainCodec("error", keep_order=True, max_items=cbor.MANY_ITEMS)
+_ERRORS: Final = PlainCodec("error", max_items=cbor.MANY_ITEMS)
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 

@@ -144,7 +144,7 @@ def _attribute(name: str, value: object, hint: Any) -> object:
 
 # The error of a forwarded operation
 
-_ATTRIBUTES = PlainCodec("error", keep_order=True, max_items=cbor.MANY_ITEMS)
+_ATTRIBUTES = PlainCodec("error", max_items=cbor.MANY_ITEMS)
 _FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.travels}
 
 
