@@ -10,7 +10,9 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, suppress
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
+from decimal import Decimal, localcontext
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
@@ -103,6 +105,33 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
                 call()
         with pytest.raises(RuntimeError, match="only once"):
             node.start()
+
+
+@pytest.mark.parametrize("kind", [blocking.Node, aio.Node])
+def test_application_runs_in_the_context_in_which_its_node_was_created(kind: Any, tmp_path: Path) -> None:
+    tenant, seen = ContextVar("tenant", default="nobody"), SimpleQueue[object]()
+
+    def record(*_arguments: object) -> None:
+        seen.put((str(Decimal(1) / 3), tenant.get()))
+
+    def create() -> Any:
+        tenant.set("anna")
+        with localcontext(prec=6):
+            return kind(1, members(), tmp_path, function_application([], record, main=record))
+
+    async def use(node: aio.Node) -> None:
+        async with node:
+            await node.propose("divide")
+            await asyncio.to_thread(wait_for, lambda: seen.qsize() == 2)
+
+    node = copy_context().run(create)
+    if kind is aio.Node:
+        asyncio.run(use(node))
+    else:
+        with node:
+            node.propose("divide")
+            wait_for(lambda: seen.qsize() == 2)
+    assert [seen.get(), seen.get()] == [("0.333333", "anna")] * 2
 
 
 def index_of_backup(chunks: list[bytes]) -> int:

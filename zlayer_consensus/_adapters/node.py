@@ -15,6 +15,7 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList, Defer
 
 from .._encoding.raft_types import Request, Response, State
 from .._util.functions import with_fields_of
+from .._util.own_context import OwnContext
 from ..client import EndSignal
 from ..daemon import NodeService, node_service
 from ..errors import MemberUnfit, NodeNotStarted, NodeStopped
@@ -113,6 +114,8 @@ class BaseNode(Generic[Request, Response, State]):
 
     def _set_up(self, make_service: Callable[..., NodeService[Request, Response, State]], wait: bool) -> None:
         self._make_service = make_service
+        self._in_own_context = OwnContext().run
+        """Carries the program's context variables to the reactor's thread, which has none."""
         self._wait = wait
         self._reactor = private_reactor()
         self._started: NodeService[Request, Response, State] | None = None
@@ -141,7 +144,7 @@ class BaseNode(Generic[Request, Response, State]):
         if self._started is not None or self._stopped.has_happened:
             raise RuntimeError("a node starts only once: create a new one")
         try:
-            service = self._make_service(reactor=self._reactor)
+            service = self._in_own_context(partial(self._make_service, reactor=self._reactor))
             if not service.listens_for_peers:  # no site runs on the private reactor
                 raise TypeError("transport must return an object that provides ITransport, because it has to listen")
             self._started = service
@@ -151,7 +154,7 @@ class BaseNode(Generic[Request, Response, State]):
         self._make_subscriptions()
         self._exit_trigger = self._reactor.addSystemEventTrigger("before", "shutdown", self._at_exit)
         _ = service.when_stopped().addCallback(self._has_stopped)
-        service.startService()
+        self._in_own_context(service.startService)
         wait = service.node.wait
         try:  # the incarnation is known once the data is loaded
             await (wait.ready() if self._wait else wait.metrics(lambda status: bool(status.incarnation)))
