@@ -34,10 +34,7 @@ class Embedded(ZLayer):
         application: str = "application",
         transport: str = "",
     ) -> None:
-        # The nodes import the application from their own checkout. In 0.5.0, it was in another place.
-        is_former = source and os.path.isfile(f"{source}/tests/programs/bench/{module}.py")
-        package = "tests.programs.bench" if is_former else __package__
-        name = f"{package}.{module}:{application}"
+        name = f"{__package__}.{module}:{application}"  # the nodes import it from their own checkout
         super().__init__(directory, source=source, application=name, transport=transport)
 
     def propose(self, node: int, outstanding: int, seconds: float) -> Any:

@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +25,6 @@ from tests import ROOT
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
-from zlayer_consensus.raft import TOOLKIT_LEVEL
 
 from . import _ledger, _ledger_models
 from ._harness import Harness, run_scenario
@@ -38,6 +38,20 @@ TAKEOVERS = 5
 ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
 REFUSAL = "start the version that the other members run"
 TOO_OLD = "the cluster is too old"
+
+
+@cache
+def version_and_level(checkout: Path) -> tuple[str, int]:
+    """Return the version of a checkout, and its toolkit level. Not every version has a new level."""
+    environment = {**os.environ, "PYTHONPATH": str(checkout)}
+    version, level = (
+        subprocess.check_output([sys.executable, *arguments], cwd=checkout, env=environment, text=True).split()[-1]
+        for arguments in (
+            ["-m", "zlayer_consensus.cli", "--version"],
+            ["-c", "from zlayer_consensus.raft import TOOLKIT_LEVEL; print(TOOLKIT_LEVEL)"],
+        )
+    )
+    return version, int(level)
 
 
 class MixedCluster(LocalCluster):
@@ -60,6 +74,7 @@ class Upgrade:
         assert isinstance(harness.cluster, MixedCluster)
         self.harness, self.cluster, self.kind, self.former = harness, harness.cluster, kind, former
         self.cluster.older = older
+        self.level, self.former_level = (version_and_level(each)[1] for each in (CURRENT, former))
         self.is_class = kind in ("fields", "sqlite")
         self.module = Path(self.cluster.directory, "ledger.py")
         self.clients: dict[Path, subprocess.Popen[bytes]] = {}
@@ -164,7 +179,11 @@ class Upgrade:
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, 2, 3)
         await self.check_state("upgraded", has_risen=True)
-        await self.check_refusal(self.former, REFUSAL)
+        if self.level > self.former_level:
+            await self.check_refusal(self.former, REFUSAL)
+        else:
+            await self.replace(self.former, 3)
+            await self.check_state("one member rolled back after the upgrade")
         await self.replace(CURRENT, 3)
         await self.check_state("upgraded again", leader=3, has_risen=True)
 
@@ -185,9 +204,9 @@ class Upgrade:
             self.cluster.choose(checkout, hold)
             self.harness.restart([node_id])
             await self.zconsensus(checkout, "status", "--wait")
-            level = (await self.harness.monitor.status(node_id))["toolkit_level"]
-            if level != TOOLKIT_LEVEL - [CURRENT, self.former, self.cluster.older].index(checkout):
-                raise ClusterFailed(f"node {node_id} should run {checkout}, but has the toolkit level {level}")
+            status = await self.harness.monitor.status(node_id)
+            if (found := (status["version"], status["toolkit_level"])) != version_and_level(checkout):
+                raise ClusterFailed(f"node {node_id} should run {checkout}, but has the version and level {found}")
 
     async def zconsensus(self, checkout: Path, *arguments: str) -> None:
         """Run a command of a checkout, which has to succeed."""
@@ -210,7 +229,7 @@ class Upgrade:
                 if status["digest"]["alarms"]:
                     raise Violation(f"{name}: members differ: {status['digest']}")
                 await self.harness.sleep(0.1)
-            if status["cluster_toolkit_level"] != (TOOLKIT_LEVEL if has_risen else TOOLKIT_LEVEL - 1):
+            if status["cluster_toolkit_level"] != (self.level if has_risen else self.former_level):
                 raise Violation(f"{name}: node {node_id} works at the level {status['cluster_toolkit_level']}")
         self.harness.report(f"{self.kind}, {name}: the members agree after entry {index}")
 

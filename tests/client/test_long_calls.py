@@ -93,7 +93,7 @@ class SlowSnapshotTests(ClientTestCase):
         self.assertEqual(self.result(snapshot, 1), LogPosition(3, 9))
 
     def test_backup_waits_for_a_member_that_reports_no_progress(self) -> None:
-        """That is how a member of version 0.5 responds."""
+        """A proxy may remove the header that asks for it."""
         self.patch(_progress, "_HEADER", b"x-unknown")
         backup = self.client.backup(self.chunks.append)
         self.wait(290)

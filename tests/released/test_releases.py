@@ -99,9 +99,9 @@ class RestoringTestCase(CliTestCase):
 
 
 class LastReleaseTests(RestoringTestCase):
-    """Compatibility with data and messages recorded from 0.5.0."""
+    """Compatibility with data and messages recorded from 0.6.0."""
 
-    release = RELEASES / "0.5.0"
+    release = RELEASES / "0.6.0"
 
     def unpack(self, name: str) -> Path:
         return unpack(self.release / name, self.root)
@@ -214,14 +214,14 @@ class LastReleaseTests(RestoringTestCase):
 
 
 class TakenOverDataTests(RestoringTestCase):
-    """Older directories on which 0.5.0 has run, named by their case, and the way and version of their origin.
+    """Older directories on which 0.6.0 has run, named by their case, and the way and version of their origin.
 
-    Each still has the old snapshot and log; only its newest configuration has toolkit level 5. One that was *continued*
+    Each still has the old snapshot and log; only its newest configuration has toolkit level 6. One that was *continued*
     began as a directory of that version. One that was *restored* began as a backup, which 0.3.0 has restored.
     """
 
     def directories(self) -> Iterator[tuple[str, Path]]:
-        cases = sorted((RELEASES / "0.5.0" / "taken-over").iterdir())
+        cases = sorted((RELEASES / "0.6.0" / "taken-over").iterdir())
         self.assertEqual({case.name.partition("-")[0] for case in cases}, ALL_CASES.keys())
         for case in cases:
             yield case.name.partition("-")[0], unpack(case, self.root)
@@ -246,10 +246,10 @@ class TakenOverDataTests(RestoringTestCase):
 
 
 class TooOldDataTests(RestoringTestCase):
-    """Data on which 0.5.0 has not run."""
+    """Data on which 0.6.0 has not run."""
 
     def cases(self) -> Iterator[tuple[str, Path]]:
-        for case in [*sorted((RELEASES / "too-old").iterdir()), *sorted((RELEASES / "0.4.0").iterdir())]:
+        for case in sorted((RELEASES / "too-old").iterdir()):
             yield case.name.partition("-")[0], case
 
     def contents_of(self, directory: Path) -> list[Any]:
@@ -269,7 +269,7 @@ class TooOldDataTests(RestoringTestCase):
             reactor.call(service.startService)
             error = reactor.call(service.when_stopped)
             self.assertIsInstance(error, ClusterTooOld)
-            self.assertIn("0.5.0 first", str(error))
+            self.assertIn("0.6.0 first", str(error))
             after = self.contents_of(directory)
             self.assertEqual(after, before)
         self.flushLoggedErrors()
@@ -277,14 +277,14 @@ class TooOldDataTests(RestoringTestCase):
     def test_restore_and_check_refuse_the_backup(self) -> None:
         for name, case in self.cases():
             backup = case / "state.backup"
-            self.assertIn("0.5.0 first", self.restore(name, backup, exit_code=15))
+            self.assertIn("0.6.0 first", self.restore(name, backup, exit_code=15))
             self.assertFalse((self.root / "new").exists())
             if name in _CLASSES:
                 application = f"{Shelves.__module__}:{_CLASSES[name]}"
-                self.assertIn("0.5.0 first", self.run_program("check", application, backup, exit_code=15).output)
+                self.assertIn("0.6.0 first", self.run_program("check", application, backup, exit_code=15).output)
 
     def test_restore_refuses_to_cut_a_backup_before_its_level_has_risen(self) -> None:
-        directory, backup = unpack(RELEASES / "0.5.0/taken-over/kv-continued-0.4.0", self.root), self.root / "backup"
+        directory, backup = unpack(RELEASES / "0.6.0/taken-over/kv-continued-0.5.0", self.root), self.root / "backup"
         self.run_program("backup", backup, "--directory", directory)
         options = ("--out", self.root / "new", "--member", _MEMBER, "--yes", "--before", "20")
         self.run_program("restore", backup, *options, exit_code=15)

@@ -13,13 +13,10 @@ from pydantic import BaseModel, Field, create_model
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import Follower
-from tests.kits.simulated_nodes.node_cluster import parts
-from zlayer_consensus._encoding.method_calls import ALL_SET, ENCODED_ALL_SET, call_text, identity_of, without_unset
+from zlayer_consensus._encoding.method_calls import ENCODED_ALL_SET, call_text, identity_of, without_unset
 from zlayer_consensus._encoding.raft_types import EncodedCommand
 from zlayer_consensus.errors import SessionSequenceReused
-from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.node._state import _sessions
-from zlayer_consensus.raft import ALL_MODELS_LEVEL
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
@@ -253,31 +250,19 @@ def test_repetition_gets_the_first_result_whichever_version_has_encoded_which_at
             cluster.wait(nodes[0].propose(Rights.assign(Role(admin=True)), session=session, sequence=1))
 
 
-@pytest.mark.parametrize("former", IN_VERSION_0_5, ids=["without defaults", "mixed"])
-def test_log_has_the_bytes_of_version_0_5_while_a_member_may_run_that(
-    former: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Such a member recognizes a repetition only by its bytes."""
-    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", ALL_MODELS_LEVEL - 1)
-    with Cluster(Rights, 1) as cluster:
-        cluster.client().propose(former.command)
-        core = parts(cluster.node()).core
-        assert any(former[1] in each.payload for each in core.entries(1, core.last.index, 1 << 20) or ())
-
-
 @pytest.mark.parametrize("count", [0, 1, 22, 23, 24, 254])
 def test_identity_of_a_call_is_its_former_encoding_for_models_of_any_size(count: int) -> None:
     fields: dict[str, Any] = {f"field{number}": (int, ...) for number in range(count)}
     cls = taking(list[model := create_model("Wide", **fields)])  # type: ignore[misc]
     data = zc.Application(cls).types.encode_request(cls.put([model(**dict.fromkeys(fields, 0xB8))] * 2))
-    assert identity_of(data) == without_unset(data, only=ALL_SET) == without_unset(data) != data
+    assert identity_of(data) == without_unset(data) != data
 
 
 def test_former_encoding_keeps_text_that_looks_like_the_mark_of_a_model_without_defaults() -> None:
     cls = taking(model := create_model("Note", text=(str, ...)))
     types: Any = zc.Application(cls).types
     data = types.encode_request(cls.put(note := model(text=ENCODED_ALL_SET.decode() * 2)))
-    assert types.decode_request(without_unset(data, only=ALL_SET)).arguments["value"] == note
+    assert types.decode_request(without_unset(data)).arguments["value"] == note
 
 
 def test_record_of_version_0_5_is_found_if_the_call_has_text_that_looks_like_that_mark() -> None:

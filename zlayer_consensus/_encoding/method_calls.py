@@ -16,7 +16,7 @@ ENCODED_UNSET: Final = dumps(UNSET)
 ALL_SET: Final = " "
 """The value for that key, which is then the first one, in a model that has no defaults and all its fields set.
 
-Version 0.5 has left the key out there. It reads this value as it does an empty one, but never writes it."""
+Version 0.5 has left the key out there, and sessions still record a call in that form; see :func:`identity_of`."""
 ENCODED_ALL_SET: Final = ENCODED_UNSET + dumps(ALL_SET)
 _ONE_LESS: Final = bytes([255, *range(255)])
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
@@ -48,10 +48,9 @@ def identity_of(call: bytes) -> bytes:
     return b"".join([each[:-1] + each[-1:].translate(_ONE_LESS) for each in parts]) + last
 
 
-def without_unset(call: bytes, only: str | None = None, is_returned: bool = False) -> bytes:
+def without_unset(call: bytes, is_returned: bool = False) -> bytes:
     """Return a call without the key :data:`UNSET`, as it was encoded below toolkit level 5.
 
-    :param only: keep the key unless it has this value. With :data:`ALL_SET`, the result is that of version 0.5.
     :param is_returned: whether a task has returned it, so that it is inside the command that ends the task.
     """
     if ENCODED_UNSET not in call:
@@ -62,14 +61,13 @@ def without_unset(call: bytes, only: str | None = None, is_returned: bool = Fals
         return call
     for each in found:  # the list grows during the loop
         if type(each) is dict:
-            if only is None or each.get(UNSET) == only:
-                each.pop(UNSET, None)
+            each.pop(UNSET, None)
             found += each.values()
         elif type(each) is list:
             found += each
     match wire:
         case {"_zconsensus_end_task": dict({"returned": bytes(returned)}) as arguments} if not is_returned:
-            arguments["returned"] = without_unset(returned, only, is_returned=True)
+            arguments["returned"] = without_unset(returned, is_returned=True)
     return dumps(wire)
 
 

@@ -204,7 +204,7 @@ class ClusterCalls:
         return max(LONGEST_WAIT, self.timeout) if timeout is None else 0.0
 
     def _with_progress(self, request: Request, timeout: float | None) -> Request:
-        """Return a request that waits for a snapshot. A member of version 0.5 stays silent until that is complete."""
+        """Return a request that waits for a snapshot, and asks the member to report its progress."""
         headers = {**request.headers, **ASK_FOR_PROGRESS}
         return request._replace(headers=headers, long_timeout=self._long_timeout(timeout), on_progress=self.on_progress)
 

@@ -1,4 +1,4 @@
-"""A node takes no part in a cluster that may still have members of 0.4.0. ``tests/released`` has real data of those."""
+"""A node takes no part in a cluster that may still have members of 0.5.0. ``tests/released`` has real data of those."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from zlayer_consensus.raft import TOOLKIT_LEVEL, _types
 
 class OldClusterTests(SynchronousTestCase):
     def setUp(self) -> None:
-        """Start a cluster at toolkit level 4, whose only member accepts that level."""
+        """Start a cluster at toolkit level 5, whose only member accepts that level."""
         self.cluster = DiskCluster(self)
-        patches = self.patch(_declaration, "TOOLKIT_LEVEL", 4), self.patch(_types, "_OLDEST_LEVEL", 4)
+        patches = self.patch(_declaration, "TOOLKIT_LEVEL", 5), self.patch(_types, "_OLDEST_LEVEL", 5)
         self.leader = self.cluster.bootstrap(1)
         self.patch(parts(self.leader).readiness, "_check_level", lambda: None)
         for each in patches:
@@ -36,7 +36,7 @@ class OldClusterTests(SynchronousTestCase):
 
     def test_node_whose_only_configuration_is_in_its_snapshot_does_not_start(self) -> None:
         self.cluster.stop(1)
-        former = self.patch(_types, "_OLDEST_LEVEL", 4)
+        former = self.patch(_types, "_OLDEST_LEVEL", 5)
         node = self.cluster.make(1, hold_feature_levels=True, max_in_snapshot_log_to_keep=0)
         self.cluster.result(node.propose(["add", "n", 1]))
         self.cluster.result(node.snapshot())
@@ -47,7 +47,7 @@ class OldClusterTests(SynchronousTestCase):
 
     def raise_level(self, **settings: Any) -> ConsensusNode:
         self.cluster.power_failure(1)
-        former = self.patch(_types, "_OLDEST_LEVEL", 4)
+        former = self.patch(_types, "_OLDEST_LEVEL", 5)
         leader = self.cluster.make(1, **settings)
         self.cluster.until(lambda: leader.metrics().cluster_toolkit_level == TOOLKIT_LEVEL)
         former.restore()
@@ -60,7 +60,7 @@ class OldClusterTests(SynchronousTestCase):
         self.cluster.network.default.delay = 0.02, 0.02
         adding = leader.add_learner(2, node.peer_address)
         self.cluster.until(lambda: node.metrics().last_applied > 0)
-        self.assertEqual(node.metrics().cluster_toolkit_level, 4)
+        self.assertEqual(node.metrics().cluster_toolkit_level, 5)
         self.cluster.power_failure(2)
         node = self.cluster.make(2)
         self.cluster.result(adding)

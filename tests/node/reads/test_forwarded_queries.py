@@ -23,7 +23,6 @@ from zlayer_consensus.node import ConversionStep
 from zlayer_consensus.node._members._peers import Peers
 from zlayer_consensus.node._reads import _forwarded_queries
 from zlayer_consensus.node._reads._forwarded_queries import ForwardedQueries
-from zlayer_consensus.raft import TOOLKIT_LEVEL
 
 
 class OtherEcho:
@@ -372,11 +371,6 @@ class AbandonedQueryTests(TrafficTestCase):
         self.patch(ForwardedQueries, "abandon", lambda *given: early.pop() if early else abandon(*given))
         self.cancel(self.crawl(1))
         self.assertEqual(self.open, 0)
-
-    def test_leader_that_may_have_version_0_5_is_not_asked_to_end_a_query(self) -> None:
-        self.patch(_forwarded_queries, "ABANDONED_QUERIES_LEVEL", TOOLKIT_LEVEL + 1)
-        self.cancel(self.crawl(1))
-        self.assertEqual((self.open, self.requests[AbandonRequest]), (1, 0))
 
 
 class SoftDeletion:

@@ -20,9 +20,7 @@ from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.client import ApplicationClient, _caller
 from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, Overloaded
 from zlayer_consensus.network import OutcomesReply, OutcomesRequest
-from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.node._writes._forward_server import ForwardServer, _Results
-from zlayer_consensus.raft import EARLY_OUTCOMES_LEVEL
 from zlayer_consensus.testing._sites import client_site
 
 
@@ -221,15 +219,6 @@ class FollowerTests(FloodTestCase):
         self.cluster.run(2.2)
         self.assertEqual(self.cluster.result(self.follower.propose(Mill.grind(0), timeout=1)), 2)
         self.assertEqual(self.cluster.result(slow), 1)
-
-
-class FormerLevelTests(FloodTestCase):
-    def test_leader_that_may_have_version_0_5_is_not_asked_for_outcomes(self) -> None:
-        self.patch(_declaration, "TOOLKIT_LEVEL", EARLY_OUTCOMES_LEVEL - 1)
-        self.patch(ForwardServer, "outcomes", asked := Mock())
-        self.begin()
-        calls = [self.follower.propose(Mill.grind(0.5, bytes(70_000))) for _ in range(3)]
-        self.assertEqual((self.cluster.result(gatherResults(calls)), asked.call_count), ([1, 2, 3], 0))
 
 
 class ClientTests(FloodTestCase, ConnectionsTestCase):
