@@ -17,20 +17,24 @@ import pytest
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.testing import MemoryReactorClock
+from zope.interface import implementer
 
 import zlayer_consensus as zc
 from tests import ROOT
 from tests.kits.applications.functions import function_application
+from tests.kits.real_nodes.deployment import wait_for
 from tests.kits.storage.rewriting_log_store import RewritingLogStore
 from tests.kits.system import free_ports
 from zlayer_consensus import blocking
-from zlayer_consensus.errors import AddressInUse
-from zlayer_consensus.storage import InlineExecutor, RealFileSystem, own_stores
+from zlayer_consensus.errors import AddressInUse, StorageCorrupt
+from zlayer_consensus.storage import InlineExecutor, IStateMachineStore, RealFileSystem, own_stores
 
 TcpNetwork = runpy.run_path(str(ROOT / "examples" / "lower_level" / "transport.py"))["TcpNetwork"]
+SqliteLogStore = runpy.run_path(str(ROOT / "examples" / "toolkit" / "sqlite_log.py"))["SqliteLogStore"]
 NOTES = function_application(
     list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str)
 )
+OWN_FILES = {"own", "own-log-store", "own-log-has-cluster", "own-snapshot-store"}
 QUICK = zc.ConsensusConfig(
     election_timeout_min_ms=400, election_timeout_max_ms=800, heartbeat_interval_ms=50, digest_interval=0.5
 )
@@ -45,8 +49,11 @@ def own_log(directory: str, node_id: int, reactor: object) -> RewritingLogStore:
     return RewritingLogStore(RealFileSystem(), InlineExecutor(), directory=f"{directory}/own", node_id=node_id)
 
 
-def in_memory(directory: str, machine: zc.IStateMachine, reactor: object) -> zc.MemStateMachine:
-    return zc.MemStateMachine(machine)
+def in_memory(directory: str, machine: zc.IStateMachine, reactor: object) -> Any:
+    """Return a store of a class that the node does not know."""
+    store = zc.MemStateMachine(machine)
+    members = {"__getattr__": lambda _, name: getattr(store, name)}
+    return implementer(IStateMachineStore)(type("OwnStore", (), members))()
 
 
 def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_and_restarts(tmp_path: Path) -> None:
@@ -68,7 +75,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
             with urlopen(f"http://{addresses[0]}/metrics") as metrics:
                 assert b"etcd_server_has_leader 1.0" in metrics.read()
             assert nodes[2].read_state(list) == written
-    assert {path.name for path in (tmp_path / "1").iterdir()} == {"own", "own-log-store", "own-snapshot-store"}
+    assert {path.name for path in (tmp_path / "1").iterdir()} == OWN_FILES
 
 
 def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -> None:
@@ -87,6 +94,34 @@ def test_forgotten_log_store_is_refused_instead_of_starting_an_empty_cluster(tmp
         node.propose("kept")
     with pytest.raises(zc.ConsensusError, match="test_own_parts:own_log; name that log store again"):
         blocking.Node(1, one, tmp_path, NOTES, config=QUICK).start()
+
+
+def test_own_log_store_that_has_lost_its_data_is_refused_until_that_is_back(tmp_path: Path) -> None:
+    never = zc.ConsensusConfig(snapshot_policy="never")  # a snapshot would show the loss, too
+    start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=never, log_store=SqliteLogStore)
+    with start() as node:
+        node.propose("kept")
+    (tmp_path / "log.sqlite").rename(tmp_path / "aside")
+    for _ in range(2):
+        with pytest.raises(StorageCorrupt, match=r"log\.sqlite .*it is empty, but .*own-log-has-cluster shows"):
+            start().start()
+    (tmp_path / "aside").rename(tmp_path / "log.sqlite")
+    with start() as node:
+        assert node.read_state(list) == ["kept"]
+
+
+def test_own_log_store_may_be_empty_again_if_it_had_no_cluster_or_is_in_memory(tmp_path: Path) -> None:
+    stores: dict[str, Any] = {
+        "log_store": lambda _, node_id, reactor: zc.MemLogStore(node_id),
+        "state_machine": lambda _, machine, reactor: zc.MemStateMachine(machine),
+    }
+    for _ in range(2):
+        with blocking.Node(1, members(1), tmp_path / "memory", NOTES, **stores) as node:
+            assert node.read_state(list) == []
+            node.propose("lost")
+        with blocking.Node(1, members(2), tmp_path / "waits", NOTES, log_store=SqliteLogStore, wait=False) as node:
+            wait_for((tmp_path / "waits" / "own-log-store").exists)
+        node.shutdown()  # raises the cause of a failure
 
 
 def test_node_with_our_log_store_in_another_directory_keeps_waiting_for_its_peers(
@@ -119,6 +154,7 @@ def test_node_stops_before_it_writes_if_its_transport_cannot_listen(tmp_path: Pa
         ({"log_store": zc.MemLogStore(1)}, "log_store must be a class, or a function"),
         ({"log_store": lambda *_, **__: {}}, "provides ILogStore"),
         ({"state_machine": lambda *_, **__: zc.MemStateMachine([], list.append)}, "for the machine that it is given"),
+        ({"log_store": own_log, "state_machine": lambda _, machine, reactor: zc.MemStateMachine(machine)}, "is purged"),
         ({"transport": zc.HttpNetwork}, "provides ITransport"),
         ({"transport": type("Half", (TcpNetwork,), {"stop_listening": None})}, "without the method stop_listening"),
         ({"transport": TcpNetwork, "tls": {"peer": {"insecure": True}}}, "tls.peer: would have no effect"),
@@ -182,7 +218,7 @@ def test_configuration_names_stores_and_transport(tmp_path: Path, settings: Call
     with blocking.Node.from_environment(NOTES) as node:
         node.propose("kept")
     assert own_stores(str(tmp_path)) == {"log": f"{__name__}:own_log", "snapshot": f"{__name__}:in_memory"}
-    assert {path.name for path in tmp_path.iterdir()} == {"own", "own-log-store", "own-snapshot-store"}
+    assert {path.name for path in tmp_path.iterdir()} == OWN_FILES
     settings(STORAGE__SNAPSHOT_STORE="")
     with pytest.raises(zc.ConsensusError, match="in_memory; name that snapshot store again"):
         blocking.Node.from_environment(NOTES).start()

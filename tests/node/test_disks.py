@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 from twisted.internet.defer import Deferred
@@ -12,9 +13,17 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster, NodeCluster, envelope_from, propose_all
+from tests.kits.simulated_nodes.node_cluster import (
+    ChunkedMachine,
+    DiskCluster,
+    NodeCluster,
+    apply,
+    envelope_from,
+    propose_all,
+)
 from tests.kits.storage.kills import chain
 from zlayer_consensus.errors import (
+    ConfigError,
     ConsensusError,
     NodeStopped,
     OutcomeUnknown,
@@ -23,9 +32,18 @@ from zlayer_consensus.errors import (
     StorageFull,
     WrongIdentity,
 )
+from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import LogId, SnapshotPoint, VoteRequest
 from zlayer_consensus.status import LogPosition
-from zlayer_consensus.storage import FileLogStore, FileStateMachine, IExecutor, Manifest, MemLogStore, MemStateMachine
+from zlayer_consensus.storage import (
+    FileLogStore,
+    FileStateMachine,
+    IExecutor,
+    InlineExecutor,
+    Manifest,
+    MemLogStore,
+    MemStateMachine,
+)
 from zlayer_consensus.testing import SimulatedFileSystem
 
 IDS = (1, 2, 3)
@@ -40,6 +58,78 @@ def chained(commands: list[str]) -> dict[str, Any]:
 
 def numbered(first: int, last: int) -> list[str]:
     return [f"command {n}" for n in range(first, last + 1)]
+
+
+class MixedStoresTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = DiskCluster(self)
+
+    def test_store_in_memory_beside_one_in_files_is_refused_before_anything_is_written(self) -> None:
+        with self.assertRaisesRegex(ConfigError, "FileStateMachine on the same directory keeps the data, if the log"):
+            self.cluster.make(1, machine=MemStateMachine({}, chain))
+        with self.assertRaisesRegex(ConfigError, "MemLogStore.*second start"):
+            self.cluster.make(1, log=MemLogStore(1))
+        self.assertFalse(self.cluster.disks[1].exists("/data"))
+
+    def test_snapshots_in_files_take_over_a_log_that_is_not_purged_yet(self) -> None:
+        """This is what the refusal advises."""
+        with mock.patch("zlayer_consensus.node._runtime.check_pair"):
+            self.cluster.disks[1] = SimulatedFileSystem()
+            node = self.cluster.make(1, machine=MemStateMachine({}, apply))
+        self.cluster.result(node.bootstrap())
+        self.cluster.result(node.propose(["add", "n", 3]))
+        self.cluster.stop(1)
+        self.assertEqual(self.cluster.result(self.cluster.make(1).read_state(dict)), {"n": 3})
+
+
+class ForeignSnapshotTests(SynchronousTestCase):
+    """The snapshot does not list the node, so its incarnation says nothing."""
+
+    def setUp(self) -> None:
+        self.cluster = DiskCluster(self, snapshot_policy="never")
+
+    def run_alone(self, node_id: int, commands: int) -> ConsensusNode:
+        node = self.cluster.make(node_id)
+        self.cluster.result(node.bootstrap())
+        for _ in range(commands):
+            self.cluster.result(node.propose(["set", "owner", node_id]))
+        return node
+
+    def stop_with_snapshot(self, node_id: int) -> None:
+        self.cluster.result(self.cluster.nodes[node_id].snapshot())
+        self.cluster.stop(node_id)
+
+    def test_snapshot_that_contradicts_an_earlier_configuration_in_the_log_is_refused(self) -> None:
+        self.run_alone(2, commands=3)
+        self.stop_with_snapshot(2)
+        self.run_alone(1, commands=5)
+        self.cluster.stop(1)
+        with self.assertRaisesRegex(WrongIdentity, r"snap/\d+-1 belongs to another cluster.* entry 1 "):
+            self.cluster.make(1, machine=self.cluster.state_machine(2))
+
+    def test_snapshot_that_contradicts_a_later_configuration_in_the_log_is_refused(self) -> None:
+        self.run_alone(2, commands=3)
+        self.stop_with_snapshot(2)
+        node = self.run_alone(1, commands=3)
+        self.cluster.result(node.snapshot())
+        self.cluster.result(node.trigger("purge"))
+        self.cluster.make(3)
+        self.cluster.result(node.add_learner(3, self.cluster.address(3)))
+        self.cluster.stop(1)
+        with self.assertRaisesRegex(WrongIdentity, "belongs to another cluster"):
+            self.cluster.make(1, machine=self.cluster.state_machine(2))
+
+    def test_new_member_starts_from_a_snapshot_of_members_that_have_all_left_since(self) -> None:
+        leader = self.run_alone(1, commands=3)
+        position = self.cluster.result(leader.snapshot())
+        self.cluster.make(2)
+        self.cluster.result(leader.add_voter(2, self.cluster.address(2)))
+        self.cluster.result(leader.transfer_leadership(2))
+        self.cluster.result(self.cluster.nodes[2].remove_member(1))
+        self.cluster.stop(2)
+        node = self.cluster.make(2)
+        self.assertEqual(node.metrics().snapshot, position)
+        self.assertEqual(self.cluster.result(node.read_state(dict)), {"owner": 1})
 
 
 class ChainCluster(DiskCluster):
@@ -258,8 +348,8 @@ class SlowExecutor:
 class SnapshotPositionTests(SynchronousTestCase):
     def test_snapshot_excludes_commands_applied_while_it_is_written(self) -> None:
         """A later command that got into the snapshot would be applied again after a restart (J-83, H-67)."""
-        cluster = NodeCluster(self, snapshot_policy="never", max_in_snapshot_log_to_keep=0)
-        files = SimulatedFileSystem()
+        cluster = DiskCluster(self, snapshot_policy="never", max_in_snapshot_log_to_keep=0)
+        files = cluster.disks[1] = SimulatedFileSystem()
         application = ChunkedMachine()
 
         def machine(application: ChunkedMachine) -> FileStateMachine:
@@ -362,14 +452,16 @@ class RestartTests(SynchronousTestCase):
     def test_node_refuses_to_start_without_its_snapshot(self) -> None:
         """The purged entries exist only in the snapshot, so the log cannot rebuild the state (J-81, J-90, S-19)."""
         self.run_and_stop_node()
+        empty = FileStateMachine("/data", {}, chain, executor=InlineExecutor(), file_system=SimulatedFileSystem())
         with self.assertRaises(StorageCorrupt):
-            self.cluster.make(1, machine=MemStateMachine({}, chain))
+            self.cluster.make(1, machine=empty)
 
     def test_node_refuses_to_start_without_its_log(self) -> None:
         """An empty log next to a snapshot that the node took itself shows that the log was lost (S-17, J-81)."""
         self.run_and_stop_node()
+        empty = FileLogStore("/data", 1, executor=InlineExecutor(), file_system=SimulatedFileSystem())
         with self.assertRaises(StorageCorrupt) as caught:
-            self.cluster.make(1, log=MemLogStore(1))
+            self.cluster.make(1, log=empty)
         self.assertIn("before the node's own snapshot", str(caught.exception))
 
     def test_snapshot_of_another_cluster_is_refused(self) -> None:

@@ -17,7 +17,7 @@ from .._config.tables import TRANSPORTS
 from .._http import ApiError, Head, HttpResponse, LimitedSite, Route, SiteLimits, header_lines, limited_site
 from ..network import HttpNetwork, INetwork, ITransport
 from ..node import Application, ConsensusNode, InitialMember
-from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore, check_own_stores
+from ..storage import FileLogStore, FileStateMachine, ILogStore, IStateMachineStore, check_own_stores, check_pair
 from ._api._host import Host, Listener, make_host
 from ._api._monitoring._components import Components
 from ._api._page import PageResource
@@ -134,7 +134,8 @@ def check_named_parts(config: NodeConfig, application: Application) -> None:
     named = Replacements.named_in(config)
     if named.transport is not None:
         named.transport(reactor)
-    _, snapshots = make_stores(config, application, reactor, named)
+    log_store, snapshots = make_stores(config, application, reactor, named)
+    check_pair(log_store, snapshots)
     check_own_stores(config.data_dir, named.store_names(snapshots))
 
 

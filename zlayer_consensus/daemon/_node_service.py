@@ -38,7 +38,9 @@ from ..storage import (
     IStateMachineStore,
     RealFileSystem,
     ThreadExecutor,
+    check_cluster_mark,
     check_own_stores,
+    is_in_memory,
     mark_own_stores,
     read_identity,
 )
@@ -258,6 +260,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._peer_listener = PeerListener(transport, config, reactor)
         log_store, snapshots = make_stores(config, application, reactor, replacements)
         self._own_stores = replacements.store_names(snapshots)
+        self._log_store = log_store
         stores = {"log": log_store, "snapshots": snapshots}
         self.node: ConsensusNode[Request, Response, State] = build_node(
             config, application, (log_store, snapshots), transport, reactor, budget
@@ -435,6 +438,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         await node.start()
         if self._own_stores:
             await in_thread(self._reactor, mark_own_stores, config.data_dir, self._own_stores, bool(node.cluster_id))
+        await self._check_cluster_mark()
         if self._network is not None and clients:
             node.repeat("comparing tokens", partial(shared_token, self._network, clients), _TOKEN_SECONDS)
         if clients:
@@ -459,6 +463,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             await node.bootstrap(initial_members(config), existing=config.existing and not config.join)
         if config.join:
             await node.join(list(config.join))
+        await self._check_cluster_mark()
         # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.
         await node.wait.metrics(lambda status: status.ready)
         await deferLater(self._reactor, 0)  # so that the program's code does not run inside the node's notification
@@ -466,6 +471,12 @@ class NodeService(Service, Generic[Request, Response, State]):
             self.dependents.startService()
         if not self._stopping and self._application.main is not None:
             self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
+
+    async def _check_cluster_mark(self) -> None:
+        """Record that a log store of the program belongs to a cluster, or refuse it if it has lost that."""
+        if "log" in self._own_stores and not is_in_memory(store := self._log_store):
+            has_cluster, location = bool(self.node.cluster_id), getattr(store, "location", "the log")
+            await in_thread(self._reactor, check_cluster_mark, self._config.data_dir, location, has_cluster)
 
     def _log_settings(self) -> None:
         config = self._config

@@ -22,7 +22,7 @@ from ..errors import (
 from ..network import INetwork
 from ..raft import ConsensusConfig, Membership, RaftCore
 from ..status import Status
-from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, verify_machine
+from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, check_pair, verify_machine
 from ._application._application import Application
 from ._base._checked import checked
 from ._base._context import ChunkSizes, NodeContext
@@ -77,6 +77,7 @@ class Runtime:
         self.me = me
         self.application, self.types = application, application.types
         self.machine = verify_machine(state_machine.machine)
+        check_pair(log_store, state_machine)
         declaration = declaration_of(application, self.machine)
         declaration.check_config(config)
         give_threads(self.machine, clock)

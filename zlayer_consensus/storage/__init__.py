@@ -1,7 +1,7 @@
 """Storage contracts, and the memory and file backends.
 
 - ``_interfaces``, ``_verified``: the contracts, and the check of a state machine against them.
-- ``_log``, ``_snapshots``, ``_consistency``: the two stores, and whether they belong together.
+- ``_log``, ``_snapshots``, ``_consistency``, ``_pairs``: the two stores, and whether they belong together.
 - ``_function_machine``: a state machine made of a state and a function.
 - ``_own_stores``: the marks in a data directory whose node has stores of the user's own.
 - ``_offline``: tools for stopped nodes.

@@ -85,6 +85,9 @@ from ._snapshots.format import encode_manifest as encode_manifest
 from ._snapshots.format import MAX_CHUNK_BYTES as MAX_CHUNK_BYTES
 from ._verified import verify_machine as verify_machine
 from ._offline.inspect_state import any_membership as any_membership
+from ._own_stores import check_cluster_mark as check_cluster_mark
 from ._own_stores import check_own_stores as check_own_stores
 from ._own_stores import mark_own_stores as mark_own_stores
 from ._own_stores import own_stores as own_stores
+from ._pairs import check_pair as check_pair
+from ._pairs import is_in_memory as is_in_memory

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections.abc import Iterable
 
 from ..errors import StorageCorrupt, WrongIdentity
-from ..raft import RecoveredState, is_default_name
+from ..raft import Entry, Membership, RecoveredState, is_default_name
 from ._interfaces import Identity, Manifest
 
 
@@ -56,22 +57,36 @@ def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str =
     return True
 
 
-def check_owner(identity: Identity, manifest: Manifest | None) -> None:
+def check_owner(identity: Identity, manifest: Manifest | None, configs: Iterable[Entry] = ()) -> None:
     """Check that a snapshot and the log belong to the same member of the same cluster.
 
-    The snapshot must list this member with its incarnation. A snapshot without the member is accepted: it may have been
-    taken before the member was added.
+    The snapshot must list this member with its incarnation. A snapshot without the member may have been taken before
+    the member was added, so it is accepted unless the log contradicts it.
 
     :param manifest: the newest snapshot, or None if there is none.
-    :raises WrongIdentity: if the snapshot lists the member with another incarnation.
+    :param configs: the log's configuration entries; only the committed ones if the log has to be reset.
+    :raises WrongIdentity: if the snapshot belongs to another member or cluster.
     """
     if manifest is None:
         return
-    member = manifest.point.membership.members.get(identity.node_id)
-    if member is not None and member.incarnation != identity.incarnation:
-        last = manifest.point.last
-        path, found = f"snap/{last.index}-{last.term}", member.incarnation.hex()
-        raise WrongIdentity(path, "incarnation", identity.incarnation.hex(), found)
+    last, saved = manifest.point.last, manifest.point.membership
+    path = f"snap/{last.index}-{last.term}"
+    if (member := saved.members.get(identity.node_id)) is None:
+        for entry in configs:
+            logged = Membership.decode(entry.payload)
+            if not (_may_follow(saved, logged) if entry.index <= last.index else _may_follow(logged, saved)):
+                raise WrongIdentity(path, "cluster", f"the members that entry {entry.index} of the log has", "others")
+    elif member.incarnation != identity.incarnation:
+        raise WrongIdentity(path, "incarnation", identity.incarnation.hex(), member.incarnation.hex())
+
+
+def _may_follow(later: Membership, earlier: Membership) -> bool:
+    """Return whether one cluster can have had both. A member keeps its incarnation until its id gets a tombstone."""
+    incarnations = {node_id: member.incarnation for node_id, member in later.members.items()}
+    return all(
+        node_id in later.tombstones or incarnations.get(node_id) == member.incarnation
+        for node_id, member in earlier.members.items()
+    )
 
 
 def _term_at(start: RecoveredState, index: int) -> int:

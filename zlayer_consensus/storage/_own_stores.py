@@ -1,6 +1,7 @@
 """The marks in a data directory whose node has a log store or a snapshot store of the user's own.
 
-A mark has the name of the store's factory, for messages. That name is never imported.
+A mark has the name of the store's factory, for messages. That name is never imported. A further, empty file records
+that the log store has belonged to a cluster, so that the loss of its data is noticed.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ from typing import Final
 
 from .._util.sync import replace_file
 from .._util.text import safe_text
-from ..errors import StorageError, StorageFailed, WrongIdentity
+from ..errors import StorageCorrupt, StorageError, StorageFailed, WrongIdentity
 from ._files import RealFileSystem
 from ._log.identity import read_identity
 from ._offline.inspect_snapshots import list_snapshots
 
 _KINDS: Final = ("log", "snapshot")
+_HAS_CLUSTER: Final = "own-log-has-cluster"
 _MAX_NAME: Final = 200
 _UNNAMED: Final = "a store of your own"
 """Version 0.5.0 left the mark empty, and so does an operator who creates it."""
@@ -70,6 +72,21 @@ def mark_own_stores(directory: str, names: dict[str, str], has_cluster: bool) ->
         except OSError as error:
             if not os.path.exists(mark):  # otherwise the node can start, as it has to on a full disk
                 raise StorageFailed("write", mark, error.strerror or str(error)) from error
+
+
+def check_cluster_mark(directory: str, location: str, has_cluster: bool) -> None:
+    """Refuse a log store of the user's own that has lost its cluster; record that it has one. Blocks.
+
+    :param location: that of the log store.
+    :raises StorageCorrupt: if it is refused.
+    """
+    mark = os.path.join(directory, _HAS_CLUSTER)
+    if os.path.exists(mark):
+        if not has_cluster:
+            raise StorageCorrupt(location, 0, f"it is empty, but {mark} shows that it has belonged to a cluster", 1)
+    elif has_cluster:
+        with suppress(OSError):  # a node has to start on a full disk, too; its next start tries again
+            replace_file(mark, b"", 0o600)
 
 
 def _mark(directory: str, kind: str) -> str:

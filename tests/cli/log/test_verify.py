@@ -232,6 +232,12 @@ class VerifyTests(CliTestCase):
         self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
         self.assertIn((b"o" * 16).hex(), found["rule"])
 
+    def test_snapshot_without_this_node_is_reported_if_it_contradicts_the_log(self) -> None:
+        others = Membership.initial([replace(each, node_id=each.node_id + 10) for each in MEMBERSHIP.members.values()])
+        save_snapshot(self.data, 50, membership=others)
+        found = self.verdict("verify", exit_code=4)
+        self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
+
     def test_unreadable_file_is_reported_as_a_disk_error_and_not_as_damage(self) -> None:
         with mock.patch("os.access", return_value=False):
             self.run_log("verify", self.data)

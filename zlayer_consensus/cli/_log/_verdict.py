@@ -16,6 +16,7 @@ from ...storage import (
     list_snapshots,
     log_needs_reset,
     start_of,
+    walk_entries,
 )
 from .._output import Output, printable
 from ._directory import DataDirectory
@@ -105,16 +106,17 @@ def fit(directory: DataDirectory, identity: Identity) -> tuple[bool, Manifest | 
 
     def read() -> tuple[bool, Manifest | None]:
         before = newest()
-        start = start_of(directory.examine()[1].index)
+        index = directory.examine()[1].index
         after = newest()
         if after is not None and after != before:
             # A running node has just saved this snapshot. The log that was read may belong to either of the two.
             return False, after
-        return log_needs_reset(start, before, f"{directory.path}/wal"), before
+        yields = log_needs_reset(start_of(index), before, f"{directory.path}/wal")
+        indexes = [at for at in index.configs() if not yields or at <= index.state.commit]
+        check_owner(identity, before, (each for at in indexes for each in walk_entries(directory.files, index, at, at)))
+        return yields, before
 
-    yields, manifest = directory.again(read, contradicts=True)
-    check_owner(identity, manifest)
-    return yields, manifest
+    return directory.again(read, contradicts=True)
 
 
 def refusal(directory: DataDirectory, error: StorageError) -> Verdict:

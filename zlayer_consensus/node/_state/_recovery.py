@@ -19,7 +19,8 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
     check_node(log_store.identity, node_id, name)
     manifest = await store.open()
     must_yield = log_needs_reset(start, manifest)
-    check_owner(log_store.identity, manifest)
+    configs = [each for each in start.configs if not must_yield or each.index <= start.hard_state.commit]
+    check_owner(log_store.identity, manifest, configs)
     if manifest is not None:
         point = manifest.point
         if must_yield:
