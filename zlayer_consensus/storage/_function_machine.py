@@ -10,7 +10,7 @@ from typing import Any
 from zope.interface import alsoProvides, implementer
 
 from .._encoding.shapes import Shape
-from .._encoding.typed import StateCodec, is_class_type
+from .._encoding.typed import Capture, StateCodec, is_class_type
 from .._util.functions import check_function, signature_of
 from ._interfaces import ApplyContext, IStateMachine, IStateTimers
 from ._verified import verify_machine
@@ -22,9 +22,10 @@ _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
 class FunctionStateMachine:
     """A state machine that consists of a state and a function, which changes the state in place.
 
-    A node encodes the state in slices, and applies no commands meanwhile; see :doc:`/howto/state-machines`. A
-    mutable object may appear only once in the state: a snapshot would restore it as two objects, which could then
-    diverge.
+    For a snapshot or a digest, a node captures the state in a short pause, and encodes it while it goes on applying
+    commands; see :ref:`large-states`. A capture shares frozen instances with the state, so they must not be changed by
+    force, as with ``object.__setattr__``, once they are constructed. A mutable object may appear only once in the
+    state: a snapshot would restore it as two objects, which could then diverge.
 
     :param initial_state: the initial state of every replica; it is copied. Without ``state_type``, it must be an
         instance of an attrs class or a dataclass, or plain (see :func:`~zlayer_consensus.declare_raft_types`).
@@ -115,23 +116,30 @@ class FunctionStateMachine:
         """Encode the whole state at once, and return an iterator over its chunks. ``version`` is not used."""
         return iter([chunk for chunk in self.snapshot_steps() if chunk])
 
-    def snapshot_steps(self) -> Iterator[bytes]:
-        """Encode the state in short steps, each of which yields a chunk of the snapshot, or empty bytes.
+    def capture(self, *, checks: bool) -> Capture:
+        """Return a capture of the state that is yet to be taken. One for a snapshot needs ``checks``.
+
+        :meta private:
+        """
+        return self._codec.capture(self.state, checks=checks)
+
+    def snapshot_steps(self, capture: Capture | None = None) -> Iterator[bytes]:
+        """Encode the state, or a capture, in short steps. Each yields a chunk of the snapshot, or empty bytes.
 
         :raises ConversionError: in a step, if the state cannot be saved, or does not fit the cluster's version.
 
         :meta private:
         """
-        return self._codec.chunks(self.state, self.cluster_shape)
+        return self._codec.chunks(capture or self.state, self.cluster_shape)
 
-    def digest_steps(self) -> Iterator[bytes]:
-        """Hash the state in short steps. The last one yields the digest, all others empty bytes.
+    def digest_steps(self, capture: Capture | None = None) -> Iterator[bytes]:
+        """Hash the state, or a capture, in short steps. The last one yields the digest, all others empty bytes.
 
         :raises ConversionError: in a step, if the state cannot be encoded.
 
         :meta private:
         """
-        return self._codec.digest(self.state)
+        return self._codec.digest(capture or self.state)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """Replace the state by the snapshot in ``chunks``. Each chunk is decoded when it arrives."""

@@ -33,6 +33,7 @@ from ..plain import (
     Walk,
     dumps,
     has_text_keys,
+    kind_of,
     make_container,
     open_container,
     shown,
@@ -50,6 +51,7 @@ _OPEN, _RUN, _CLOSE = b"(", b"*", b")"
 _HEAD = struct.Struct("<cQ")
 """A record's kind, and the length of its body."""
 _ARRAY, _MAP = 0x80, 0xA0
+_PLAIN: dict[type, Form] = {kind: Container(kind, ANY) for kind in CONTAINERS}
 _LARGE = object()
 """A placeholder for the wire form of a value that has to be divided."""
 
@@ -76,7 +78,8 @@ class Shared(Exception):
 
 
 @contextmanager
-def _inside(step: str) -> Iterator[None]:
+def inside(step: str) -> Iterator[None]:
+    """Put ``step`` in front of the path of a problem."""
     try:
         yield
     except Problem as problem:
@@ -113,15 +116,15 @@ def _opening(shell: Any, count: int) -> bytes:
     return _head(_MAP, 1) + dumps(marker) + _opening(inner, count)
 
 
-def _divisible(form: Form, value: Any) -> tuple[str | None, Container | FixedTuple | Record] | None:
+def divisible(form: Form, value: Any) -> tuple[str | None, Container | FixedTuple | Record] | None:
     """Return the tag, if any, and the form with which a value can be divided; None if it cannot be."""
     tag = None
     if isinstance(form, Optional):
         form = form.other
     if isinstance(form, Union) and type(value) in form.classes:
         tag, form = form.classes[type(value)]
-    if form is ANY and type(value) in CONTAINERS:
-        form = Container(type(value), ANY)
+    if form is ANY:
+        form = _PLAIN.get(kind_of(value), form)
     return (tag, form) if isinstance(form, Container | FixedTuple | Record) else None
 
 
@@ -131,10 +134,12 @@ class Writer:
     Its methods raise :class:`~.Problem`, and :class:`Shared`.
 
     :param checks: whether to make sure that the value would be decoded unchanged. A digest does not need this.
+    :param repeated: the ids of the mutable objects that may be in the value twice; None if any may be.
     """
 
-    def __init__(self, *, checks: bool) -> None:
+    def __init__(self, *, checks: bool, repeated: set[int] | None = None) -> None:
         self._checks = checks
+        self._repeated = repeated
         self._mutable: set[int] = set()
 
     def steps(self, form: Form, value: Any, depth: int = 0, key: Iterable[Any] = ()) -> Iterator[Step]:
@@ -144,7 +149,7 @@ class Writer:
 
     def _whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
         """Return the wire form of a value, or ``_LARGE``."""
-        walk = Walk(MAX_STEP_VALUES if divide and _divisible(form, value) else inf, exact=True)
+        walk = Walk(MAX_STEP_VALUES if divide and divisible(form, value) else inf, exact=True)
         try:
             wire = form.write(value, depth, walk)
         except TooLarge:
@@ -163,6 +168,8 @@ class Writer:
             yield from _compared(*both())
 
     def _note(self, identities: list[int]) -> None:
+        if self._repeated is not None:
+            identities = list(filter(self._repeated.__contains__, identities))
         new = set(identities)
         if len(new) < len(identities):
             raise Shared(Counter(identities).most_common(1)[0][0])
@@ -172,17 +179,17 @@ class Writer:
 
     def _divided(self, form: Form, value: Any, depth: int, key: Iterable[Any]) -> Iterator[Step]:
         """Encode a large value. Its own type and depth were checked by the attempt to convert it whole."""
-        divisible = _divisible(form, value)
-        assert divisible is not None
-        tag, form = divisible
-        if self._checks and (form.mutable if isinstance(form, Record) else type(value) not in (tuple, frozenset)):
+        found = divisible(form, value)
+        assert found is not None
+        tag, form = found
+        if self._checks and (form.mutable if isinstance(form, Record) else kind_of(value) not in (tuple, frozenset)):
             self._note([id(value)])
         shell: Any
         if isinstance(form, Record):
             fields = yield from self._fields_to_write(form, value, depth)
             shell, count, items = {}, 2 * len(fields), self._fields(form, value, depth, fields)
         else:
-            shell, count = _shell(value), len(value) * (2 if type(value) in MAPPINGS else 1)
+            shell, count = _shell(value), len(value) * (2 if kind_of(value) in MAPPINGS else 1)
             items = self._fixed(form, value, depth) if isinstance(form, FixedTuple) else self._items(form, value, depth)
         if tag is not None:
             shell = {tag: shell}
@@ -196,7 +203,7 @@ class Writer:
         """Return the wire form, or ``_LARGE``, of each field that does not have its default."""
         fields = {}
         for name, _, field_form, default in form.fields.values():
-            with _inside(f".{name}"):
+            with inside(f".{name}"):
                 wire = yield from self._whole(field_form, getattr(value, name), depth + 1)
             if default is None or wire != default.wire or repr(wire) != repr(default.wire):
                 fields[name] = wire
@@ -205,14 +212,14 @@ class Writer:
     def _fields(self, form: Record, value: Any, depth: int, fields: dict[str, Any]) -> Iterator[Step]:
         for name, wire in fields.items():
             if wire is _LARGE:
-                with _inside(f".{name}"):
+                with inside(f".{name}"):
                     yield from self._divided(form.fields[name].form, getattr(value, name), depth + 1, [name])
             else:
                 yield _run([name, wire])
 
     def _fixed(self, form: FixedTuple, value: Any, depth: int) -> Iterator[Step]:
         for position, (item_form, item) in enumerate(zip(form.items, value, strict=True)):
-            with _inside(f"[{position}]"):
+            with inside(f"[{position}]"):
                 yield from self.steps(item_form, item, depth + 1)
 
     def _items(self, form: Container, value: Any, depth: int) -> Iterator[Step]:
@@ -259,14 +266,14 @@ class Writer:
 
     def _large_item(self, form: Container, item: Any, depth: int, position: int) -> Iterator[Step]:
         key, item = item if form.kind in MAPPINGS else (position, item)
-        with _inside(f"[{shown(key)}]"):
+        with inside(f"[{shown(key)}]"):
             keys = [(yield from self._whole(form.key, key, depth + 1, divide=False))] if form.kind in MAPPINGS else []
             yield from self.steps(form.item, item, depth + 1, keys)
 
 
 def _shell(value: Any) -> Any:
     """Return the wire form of a container without its items."""
-    kind = type(value)
+    kind = kind_of(value)
     if kind is list or (kind is dict and has_text_keys(value)):
         return kind()
     return {MARKERS[kind]: [value.maxlen] if kind is deque else []}
@@ -347,7 +354,7 @@ class Loader:
             return
         *key, shell = items
         form, slot, step = innermost.next_item(*key)
-        with _inside(step):
+        with inside(step):
             self._open.append(_opened(form, shell))
         self._open[-1].slot, self._open[-1].step = slot, step
 
@@ -421,7 +428,7 @@ class _Open:
         if not isinstance(form, Container):
             *key, wire = run
             item_form, slot, step = self.next_item(*key)
-            with _inside(step):
+            with inside(step):
                 self.put(slot, item_form.read(wire))
         elif form.kind in MAPPINGS:
             self._update(unwrap_pairs(run, form.key.read, form.item.read))

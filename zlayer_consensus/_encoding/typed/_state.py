@@ -9,8 +9,9 @@ from itertools import count
 from typing import Any
 
 from ...errors import ConversionError
-from ..plain import MAPPINGS, SCALARS, Problem, shown
+from ..plain import SCALARS, Problem, shown
 from ..shapes import Shape
+from ._capture import Capture
 from ._declared import declared_name, form_of, is_class_type
 from ._forms import form_of_shape, path_of_problem, shape_of
 from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
@@ -24,6 +25,8 @@ _DIGEST_BYTES = 16
 class StateCodec:
     """Converts states of one type. A state must not change while one of the iterators works on it.
 
+    In the place of a state, they take a :class:`~.Capture` of it, and yield the same bytes.
+
     :param kind: the declared type, or ``Any`` for plain values.
     :raises TypeError: if the type, or one that it contains, cannot be converted.
     """
@@ -33,6 +36,10 @@ class StateCodec:
         self._form = form_of(kind, tagged=False, configure=None)
         self.shape = shape_of(self._form)
 
+    def capture(self, state: Any, *, checks: bool) -> Capture:
+        """Return a capture that is yet to be taken. One for :meth:`chunks` needs ``checks``."""
+        return Capture(self._form, state, checks=checks)
+
     def chunks(self, state: Any, old_shape: Shape | None = None) -> Iterator[bytes]:
         """Yield the chunks of a snapshot, and empty ones for steps that have no output.
 
@@ -41,16 +48,17 @@ class StateCodec:
         """
         yield _MAGIC
         old = None if old_shape in (None, self.shape) else Loader(form_of_shape(old_shape or []))
+        state, repeated = (yield from state.value()) if isinstance(state, Capture) else (state, None)
         with _converting(self._name):
             try:
-                for record, _ in Writer(checks=True).steps(self._form, state):
+                for record, _ in Writer(checks=True, repeated=repeated).steps(self._form, state):
                     yield record[:_CHUNK]
                     yield from (record[at : at + _CHUNK] for at in range(_CHUNK, len(record), _CHUNK))
                     if old is not None:
                         self._check_fit(old, record)
                         yield b""
             except Shared as shared:
-                yield from self._refuse_shared(state, shared.identity)
+                yield from self._refuse_shared(state, shared.identity, repeated)
 
     def _check_fit(self, old: Loader, record: bytes) -> None:
         try:
@@ -59,14 +67,14 @@ class StateCodec:
             text = "is too new for the cluster's version; apply has to guard it with context.version"
             raise ConversionError("state", self._name, f"{path_of_problem(problem, 'state')} {text}") from None
 
-    def _refuse_shared(self, state: Any, identity: int) -> Iterator[bytes]:
+    def _refuse_shared(self, state: Any, identity: int, repeated: set[int] | None) -> Iterator[bytes]:
         """Raise an error that names both paths of an object that is in the state twice.
 
         A snapshot would restore two objects. A command that changes one of them would then have another effect on nodes
         that have loaded the snapshot than on the others.
         """
         paths: list[str] = []
-        for number, path in zip(count(), _paths(state, identity, "state", set())):
+        for number, path in zip(count(), _paths(state, identity, "state", set(), repeated)):
             if path:
                 paths.append(path)
             if len(paths) == 2:
@@ -85,6 +93,8 @@ class StateCodec:
         :raises ConversionError: if the state cannot be encoded.
         """
         hasher = sha256()
+        if isinstance(state, Capture):
+            state, _ = yield from state.value()
         with _converting(self._name):
             for _, encoding in Writer(checks=False).steps(self._form, state):
                 hasher.update(encoding)
@@ -126,14 +136,18 @@ def _converting(name: str) -> Iterator[None]:
         raise ConversionError("state", name, problem.at("state")) from problem.__cause__
 
 
-def _paths(value: Any, identity: int, path: str, visited: set[int]) -> Iterator[str]:
-    """For ``value`` and each nested item, yield its path if it has that ``id``, otherwise an empty string."""
+def _paths(value: Any, identity: int, path: str, visited: set[int], repeated: set[int] | None) -> Iterator[str]:
+    """For ``value`` and each nested item, yield its path if it has that ``id``, otherwise an empty string.
+
+    :param repeated: see :class:`~.Writer`.
+    """
     yield path if id(value) == identity else ""
     if type(value) in SCALARS or id(value) in visited:
         return
     visited.add(id(value))
-    named = type(value) not in MAPPINGS and is_class_type(type(value))
+    named = is_class_type(type(value))
     for key, item in contents(value):
-        yield from _paths(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited)
-    if isinstance(value, tuple) or named:  # it may be immutable, and then be in several places
+        yield from _paths(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited, repeated)
+    # An immutable value may be in several places, and another copy may get the id of one that was dropped.
+    if isinstance(value, tuple) or named or (repeated is not None and id(value) not in repeated):
         visited.discard(id(value))

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Any
 
 from ..models import is_model, unsaved_attributes
-from ..plain import MAPPINGS, SCALARS, FieldProxy, Problem, real, shown
+from ..plain import MAPPINGS, SCALARS, FieldProxy, Problem, kind_of, real, shown
 from ..times import TIMES, standard_time
 from ._declared import field_names, is_class_type
 from ._forms import slot_names, type_name
@@ -32,7 +32,7 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
     if not exact and isinstance(before, TIMES) and isinstance(after, TIMES):
         with suppress(ValueError):
             before, after = standard_time(before), standard_time(after)
-    kind = type(before)
+    kind = kind_of(before)
     if kind is not type(after):
         if isinstance(before, FieldProxy):
             yield from _compare(real(before), after, active, exact)
@@ -84,11 +84,8 @@ def _compare_other_attributes(before: Any, after: Any, active: set[int], exact: 
     kind = type(before)
     if _fields(kind) is None and not hasattr(before, "__dict__"):
         return
-    slots = {name: getattr(before, name) for name in slot_names(kind) if hasattr(before, name)}
-    of_model = unsaved_attributes(before) if is_model(kind) else {}
-    for name, item in (getattr(before, "__dict__", {}) | slots | of_model).items():
-        is_cache = isinstance(getattr(kind, name, None), functools.cached_property)
-        if name in (_fields(kind) or ()) or name.endswith("__") or is_cache:
+    for name, item in stored_attributes(before).items():
+        if name in (_fields(kind) or ()) or is_cache(kind, name):
             continue
         try:
             yield from _compare(item, getattr(after, name), active, exact)
@@ -97,12 +94,25 @@ def _compare_other_attributes(before: Any, after: Any, active: set[int], exact: 
             raise Problem(f"it is not saved, and would be lost; {advice}").inside(f".{name}") from None
 
 
+def stored_attributes(value: Any) -> dict[str, Any]:
+    """Return all attributes that an instance stores, whether or not they are fields."""
+    slots = {name: getattr(value, name) for name in _slots(type(value)) if hasattr(value, name)}
+    of_model = unsaved_attributes(value) if is_model(type(value)) else {}
+    return {**getattr(value, "__dict__", {}), **slots, **of_model}
+
+
+def is_cache(kind: type, name: str) -> bool:
+    """Return whether an attribute may be lost: it is that of a ``cached_property``, or one of Python's own."""
+    return name.endswith("__") or isinstance(getattr(kind, name, None), functools.cached_property)
+
+
+_slots: Callable[[Any], list[str]] = functools.cache(slot_names)
 _INEXACT = frozenset(SCALARS) - _EXACT
 
 
 def contents(value: Any) -> Iterator[tuple[Any, Any]]:
     """Iterate over the ``(index, item)``, ``(key, value)`` or ``(field name, value)`` pairs of a value."""
-    kind = type(value)
+    kind = kind_of(value)
     if (names := _fields(kind)) is not None:
         return ((name, getattr(value, name, None)) for name in names)
     return iter(value.items()) if kind in MAPPINGS else enumerate(value if kind in (list, tuple, deque) else ())

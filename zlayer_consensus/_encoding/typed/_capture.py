@@ -1,0 +1,392 @@
+"""Detaches a state from later changes, in a small part of the time that encoding it takes.
+
+Many values of one type are taken apart together: a thousand instances become one tuple for each of their fields, which
+is called a *column*. The loops that do this run in C, and create no object for each value. A value that cannot change
+is not taken apart, but shared with the state. While the capture is encoded, copies of the other values are put together
+from their columns, a few at a time. So the encoder sees ordinary values, and its bytes and refusals are those of the
+state itself.
+
+A capture refuses no state. If it finds a value that it cannot copy, it gives up, and the state itself is encoded.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections import defaultdict, deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import MISSING
+from enum import Enum
+from functools import lru_cache, partial
+from itertools import chain, compress, islice, repeat
+from operator import attrgetter, is_, itemgetter
+from pathlib import PurePath
+from typing import Any, Final, NamedTuple
+
+from ..plain import MAPPINGS, MAX_DEPTH, SCALARS, Captured, Problem, TooLarge, Walk, make_container
+from ._declared import field_names, form_of, is_class_type
+from ._forms import ANY, Container, Custom, FixedTuple, Form, Record, forms_in, type_name
+from ._slices import divisible, inside
+from .compare import is_cache, stored_attributes
+
+MAX_CAPTURE_VALUES = 16_000
+"""The most values that are captured in one step. Runs aim at a quarter of this."""
+_PYTHON_LOOP: Final = 16
+"""An instance that a loop in Python has to visit counts as this many values."""
+_SCALARS: Final = frozenset(SCALARS)
+_REGION_BITS: Final = 20
+"""Ids are kept in one set for each megabyte of addresses. A single set of millions would block the loop as it grows."""
+_FREED_AT_ONCE: Final = 8
+"""Runs that are dropped in one step."""
+_REACHED_AGAIN: Final = "it refers to another part of the state; use a key for that"
+_SHOWN_PATH: Final = 100
+"""A path is cut after so many characters. One that follows a reference cycle repeats itself."""
+
+_Divisible = Container | FixedTuple | Record
+_Values = tuple[Any, ...]
+_Column = Iterable[Any]
+"""Some captured values. It is the tuple of the values themselves if none of them can change."""
+
+
+class _Part(NamedTuple):
+    """The same part of several values: one field of some instances, or all items of some containers.
+
+    :param step: its component in a path.
+    :param is_hashed: whether the values are keys, or members of sets.
+    :param is_saved: false for an attribute that only the constructor restores, such as an index.
+    :param default: the default of the field.
+    """
+
+    step: str
+    form: Form
+    values: Iterable[Any]
+    is_hashed: bool = False
+    is_saved: bool = True
+    default: Any = MISSING
+
+
+class _Absent(Enum):
+    """Marks the place of an attribute that an instance lacks."""
+
+    ATTRIBUTE = 0
+
+
+class _Copies:
+    """A column that makes new copies of its values whenever it is iterated over."""
+
+    def __init__(self, make: Callable[[], Iterable[Any]]) -> None:
+        self._make = make
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._make())
+
+
+class Capture:
+    """A state as it was at one moment. Its generators yield empty bytes after each step of a few milliseconds.
+
+    Until :meth:`take` has succeeded, it stands for the state itself.
+
+    :param checks: whether it is for a snapshot, whose checks also need identities, and attributes that are not saved.
+    """
+
+    def __init__(self, form: Form, state: Any, *, checks: bool) -> None:
+        self._form = form
+        self._state = state
+        self._checks = checks
+        self._column: _Column | None = None
+        self.obstacle = ""
+        """The path of the value at which :meth:`take` has given up, the reason, and the remedy."""
+        self._runs: list[list[_Column]] = []
+        self._large: set[int] = set()
+        self._originals: list[_Values] = []
+        """The mutable values. They are kept so that their ids stay unique; their contents are never read again."""
+        self._repeated: dict[int, Any] = {}
+        """By id, the one copy of each mutable value that is in the state more than once; None until it is made."""
+        self._repeated_copies: set[int] = set()
+
+    @property
+    def shares_instances(self) -> bool:
+        """Whether the state's type has a frozen class, whose instances a capture trusts not to change."""
+        return any(isinstance(each, Record) and not each.mutable for each in forms_in(self._form))
+
+    def take(self) -> Iterator[bytes]:
+        """Capture the state, which must not change until the last step. Set :attr:`obstacle` if that is impossible."""
+        try:
+            self._column = yield from self._in_runs(_Part("", self._form, [self._state]), 0)
+        except Problem as problem:
+            self.obstacle = f"state{problem.path[:_SHOWN_PATH]}: {problem.reason}"
+            yield from self.free()
+        else:
+            self._state = None
+
+    def value(self) -> Generator[bytes, None, tuple[Any, set[int] | None]]:
+        """Return what to encode, and the ids of the mutable objects that may be in it twice; None if any may be.
+
+        Where the state had one mutable object in two places, so has the copy, and a snapshot refuses it alike. The
+        ids of those objects are added to the set as they are made. Other copies are short-lived, and reuse their ids.
+        """
+        if self._column is None:
+            return self._state, None
+        regions = defaultdict[int, set[int]](set)
+        for values in self._originals:
+            for identity in map(id, values):
+                if identity in (seen := regions[identity >> _REGION_BITS]):
+                    self._repeated[identity] = None
+                seen.add(identity)
+            yield b""
+        while regions:
+            regions.popitem()
+            yield b""
+        [copy] = self._column
+        return copy, self._repeated_copies
+
+    def free(self) -> Iterator[bytes]:
+        """Drop the columns. Dropping millions of references at once would block the event loop."""
+        self._repeated.clear()
+        for columns in list[list[Any]]([self._originals, *self._runs]):
+            while columns:
+                del columns[-_FREED_AT_ONCE:]
+                yield b""
+
+    # Any number of values, in steps.
+
+    def _in_runs(self, part: _Part, depth: int) -> Generator[bytes, None, _Column]:
+        """Capture values in runs, whose length adapts to the size of the values."""
+        runs: list[_Column] = []
+        self._runs.append(runs)
+        rest, ahead, length = iter(part.values), list[Any](), 16
+        while values := _read(part, ahead[:length] or islice(rest, length)):
+            del ahead[:length]
+            walk, noted = Walk(MAX_CAPTURE_VALUES), len(self._originals)
+            try:
+                walk.add(len(values))
+                runs.append(self._at_once(part._replace(values=values), depth, walk))
+                length = max(1, min(4 * length, len(values) * MAX_CAPTURE_VALUES // 4 // walk.size))
+            except TooLarge:
+                del self._originals[noted:]
+                if len(values) > 1:
+                    ahead[:0], length = values, 1
+                else:
+                    with inside(part.step):
+                        runs.append((yield from self._large_value(part, values[0], depth)))
+            yield b""
+        return _Copies(partial(chain.from_iterable, runs))
+
+    def _large_value(self, part: _Part, value: Any, depth: int) -> Generator[bytes, None, _Column]:
+        """Capture one value that takes several steps. A container of that size is never put together again."""
+        form = _form_of(part.form, value)
+        assert form is not None
+        if value is part.default:  # see _at_once
+            return (value,)
+        if part.is_hashed:
+            raise Problem("it is too large for a key, or for a member of a set")
+        if _is_mutable(form) and id(value) in self._large:  # it may contain itself
+            raise Problem(_REACHED_AGAIN)
+        self._large.add(id(value))
+        columns = {}
+        for each in self._parts(form, (value,), depth, Walk(), part.is_saved):
+            columns[each.step] = yield from self._in_runs(each, depth + 1)
+        if not isinstance(form, Container):
+            return self._copies(form, (value,), _joining(form, (value,), columns), part.is_saved)
+        whole = Captured(form.kind, len(value), getattr(value, "maxlen", None), list(columns.values()))
+        return self._copies(form, (value,), lambda: [whole], part.is_saved)
+
+    # Some values, in one step. These methods raise TooLarge if there are too many.
+
+    def _at_once(self, part: _Part, depth: int, walk: Walk) -> _Column:
+        values = _read(part, part.values)
+        if _is_constant(part.form) or (part.is_hashed and part.form is ANY):  # no plain value with a hash can change
+            return values
+        if (kinds := set(map(type, values))) <= _SCALARS:
+            return values
+        with inside(part.step):
+            capture = self._of_one_type if len(kinds) == 1 else self._of_several_types
+            column = capture(part, values, depth, walk)
+            if column is not values and part.is_hashed:
+                raise Problem("it has a key or a member that can be changed; use a frozen class for that")
+        if column is values or (default := part.default) is MISSING or default is None:
+            return column
+        # The encoder recognizes a default by its identity. A copy would count as work, and move the ends of its runs.
+        return _Copies(lambda: (old if old is default else new for old, new in zip(values, column, strict=True)))
+
+    def _of_several_types(self, part: _Part, values: _Values, depth: int, walk: Walk) -> _Column:
+        kinds, columns = tuple(map(type, values)), {}
+        for kind in dict.fromkeys(kinds):
+            if kind not in _SCALARS:
+                some = tuple(compress(values, map(is_, kinds, repeat(kind))))
+                if (column := self._of_one_type(part, some, depth, walk)) is not some:
+                    columns[kind] = column
+
+        def merge() -> Iterator[Any]:
+            copies = {kind: iter(column) for kind, column in columns.items()}
+            return (next(copies[kind]) if kind in copies else each for kind, each in zip(kinds, values, strict=True))
+
+        return _Copies(merge) if columns else values
+
+    def _of_one_type(self, part: _Part, values: _Values, depth: int, walk: Walk) -> _Column:
+        form = _form_of(part.form, values[0])
+        if form is None or _is_constant(form):
+            return values
+        parts = self._parts(form, values, depth, walk, part.is_saved)
+        columns = {each.step: self._at_once(each, depth + 1, walk) for each in parts}
+        if not _is_mutable(form) and all(type(each) is tuple for each in columns.values()):
+            return values
+        return self._copies(form, values, _joining(form, values, columns), part.is_saved)
+
+    def _parts(self, form: _Divisible, values: _Values, depth: int, walk: Walk, is_saved: bool) -> list[_Part]:
+        """Take values of one type apart."""
+        if depth >= MAX_DEPTH:
+            raise Problem(_REACHED_AGAIN)
+        part = partial(_Part, is_saved=is_saved)
+        if isinstance(form, Container):
+            walk.add(sum(map(len, values)))
+            if form.kind not in MAPPINGS:
+                is_set = form.kind in (set, frozenset)
+                return [part("" if is_set else "[...]", form.item, chain.from_iterable(values), is_hashed=is_set)]
+            keys, items = chain.from_iterable(values), chain.from_iterable(map(dict.values, values))
+            return [part("", form.key, keys, is_hashed=True), part("[...]", form.item, items)]
+        if isinstance(form, FixedTuple):
+            walk.add(len(form.items) * len(values))
+            if set(map(len, values)) != {len(form.items)}:
+                raise Problem(f"expected {len(form.items)} items")
+            return [part(f"[{at}]", each, map(itemgetter(at), values)) for at, each in enumerate(form.items)]
+        walk.add(len(form.fields) * len(values))
+        # A snapshot compares the other attributes with those that the constructor would give the instance.
+        names = form.other_attributes(values) if self._checks else []
+        others = [name for name in names if not is_cache(form.kind, name)]
+        _check_can_be_copied(form, *others)
+        parts = [
+            part(f".{name}", each, map(attrgetter(name), values), default=default.value if default else MISSING)
+            for name, _, each, default in form.fields.values()
+        ]
+        if others:
+            walk.add(_PYTHON_LOOP * len(values))
+            stored = [stored_attributes(each) for each in values]
+            for name in others:
+                found = [each.get(name, _Absent.ATTRIBUTE) for each in stored]
+                parts.append(_Part(f".{name}", ANY, found, is_saved=False))
+        return parts
+
+    def _copies(self, form: Form, values: _Values, make: Callable[[], Iterable[Any]], is_saved: bool) -> _Column:
+        """Return the column that ``make`` fills. For a snapshot, it has one copy of a value that is there twice."""
+        if not (self._checks and is_saved and _is_mutable(form)):
+            return _Copies(make)
+        self._originals.append(values)
+        return _Copies(lambda: map(self._one_copy, map(id, values), make()) if self._repeated else make())
+
+    def _one_copy(self, identity: int, copy: Any) -> Any:
+        if self._repeated.get(identity, copy) is None:
+            self._repeated[identity] = copy
+            self._repeated_copies.add(id(copy))
+        return self._repeated.get(identity, copy)
+
+
+def _read(part: _Part, values: Iterable[Any]) -> _Values:
+    try:
+        return tuple(values)
+    except AttributeError as error:
+        raise Problem(str(error)).inside(part.step) from error
+
+
+# Putting values together.
+
+
+def _joining(form: _Divisible, values: _Values, columns: dict[str, _Column]) -> Callable[[], Iterable[Any]]:
+    """Return a function that makes copies of some values from the columns of their parts, which are by step."""
+    if isinstance(form, Record):
+        return partial(_instances, form, len(values), {step[1:]: column for step, column in columns.items()})
+    if isinstance(form, FixedTuple):
+        return partial(zip, *columns.values(), strict=True)
+    limits = tuple(map(attrgetter("maxlen"), values)) if form.kind is deque else repeat(None)
+    return partial(_containers, form.kind, tuple(map(len, values)), limits, list(columns.values()))
+
+
+def _containers(kind: type, lengths: tuple[int, ...], limits: Iterable[Any], columns: list[_Column]) -> Iterator[Any]:
+    collect, items = (dict, zip(*columns, strict=True)) if kind in MAPPINGS else (list, iter(columns[0]))
+    return map(make_container, repeat(kind), map(collect, map(islice, repeat(items), lengths)), limits)
+
+
+def _instances(form: Record, count: int, columns: dict[str, _Column]) -> list[Any]:
+    """Make instances with these attributes, without calling a constructor of the application."""
+    kind: Any = form.kind
+    rest = columns.copy()
+    if form.is_model or issubclass(kind, tuple):
+        names = list(form.fields) if form.is_model else kind._fields
+        rows = zip(*map(rest.pop, names), strict=True) if names else repeat((), count)
+        if form.is_model:
+            made = [form.construct(**dict(zip(names, row, strict=True))) for row in rows]
+        else:
+            made = list(map(tuple.__new__, repeat(kind), rows))
+    else:
+        made = list(map(object.__new__, repeat(kind, count)))
+    for name, column in rest.items():
+        if name in form.fields:
+            deque(map(object.__setattr__, made, repeat(name), column), maxlen=0)
+        else:
+            for instance, item in zip(made, column, strict=True):
+                if item is not _Absent.ATTRIBUTE:
+                    object.__setattr__(instance, name, item)
+    return made
+
+
+# What the types allow.
+
+
+def _form_of(declared: Form, value: Any) -> _Divisible | None:
+    """Return the form that takes a value apart, or None if the value has no parts, and cannot change."""
+    if isinstance(value, Enum | PurePath):
+        return None
+    kind: Any = type(value)
+    if declared is ANY and is_class_type(kind):  # as in an index that a constructor builds
+        declared = _form_of_class(kind)
+    _, form = divisible(declared, value) or (None, None)
+    if form is None or kind is not getattr(form, "kind", tuple):
+        raise Problem(f"a {type_name(kind)} cannot be copied; use plain containers and declared classes")
+    return form
+
+
+@lru_cache(1024)
+def _form_of_class(kind: type) -> Form:
+    try:
+        return form_of(kind, tagged=False, configure=None)
+    except TypeError:
+        return ANY
+
+
+@lru_cache(1024)
+def _check_can_be_copied(form: Record, *others: str) -> None:
+    """Raise a problem if making, filling, reading or dropping a copy of an instance would run its class's code.
+
+    :param others: the attributes that it has beside its fields.
+    """
+    kind: Any = form.kind
+    base = tuple if issubclass(kind, tuple) else object
+    found = ["__del__"] if hasattr(kind, "__del__") else []
+    if kind.__getattribute__ is not base.__getattribute__:
+        found.append("__getattribute__")
+    if base is object and kind.__new__ is not object.__new__:
+        found.append("__new__")
+    for name in [*field_names(kind), *others] if base is object else others:
+        stored = inspect.getattr_static(kind, name, None)
+        if inspect.isdatadescriptor(stored) and not inspect.ismemberdescriptor(stored):
+            found.append(f"a descriptor for {name}")
+    if found:
+        raise Problem(f"{type_name(kind)} has {found[0]}, so it cannot be copied; use a class without that")
+
+
+def _is_mutable(form: Form) -> bool:
+    if isinstance(form, Record):
+        return form.mutable
+    return isinstance(form, Container) and form.kind not in (tuple, frozenset)
+
+
+@lru_cache(1024)
+def _is_constant(form: Form) -> bool:
+    """Return whether no value of a form can change. A value of another type can, but is refused whatever it holds."""
+    return not any(
+        each is ANY
+        or isinstance(each, Custom)
+        or _is_mutable(each)
+        # A frozen instance can have further attributes that are mutable.
+        or (isinstance(each, Record) and (each.needs_round_trip or len(field_names(each.kind)) > len(each.fields)))
+        for each in forms_in(form)
+    )
