@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import runpy
 import warnings
-from functools import partial
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property, partial
 from typing import Any, assert_type
 
 from twisted.internet.defer import Deferred
@@ -264,6 +266,60 @@ class BackgroundWorkTests(ClusterTestCase):
         for work in works:
             self.assertRaises(KeyError, self.cluster(function_application({"count": 0}, add, **work)).propose, 1)
         self.flushLoggedErrors(KeyError)
+
+
+@dataclass(frozen=True)
+class Account:
+    cents: int
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "cents", int(self.cents))
+
+    @cached_property
+    def euros(self) -> float:
+        return self.cents / 100
+
+
+class FrozenInstanceTests(SynchronousTestCase):
+    """A capture shares frozen instances with the state, so a change by force could get into an earlier snapshot."""
+
+    def application(self, deposit: Callable[[dict[str, Account]], object]) -> Application:
+        def apply(state: dict[str, Account], command: str | int) -> None:
+            if isinstance(command, str):
+                state[command] = Account(0)
+            elif command:
+                deposit(state)
+            else:
+                state["due"] = Account(0)
+
+        return function_application(
+            {},
+            apply,
+            state_type=dict[str, Account],
+            next_timer=lambda state: 0 if "due" in state else None,
+            on_timer=lambda state, _context: (state.pop("due"), deposit(state)),
+        )
+
+    def failure(self, command: int) -> str:
+        """Change an instance by force, with a command that follows many others."""
+        application = self.application(lambda state: object.__setattr__(state["29"], "cents", 1))
+        with self.assertRaises(AssertionError) as raised, Cluster(application) as cluster:
+            for number in range(30):
+                cluster.propose(str(number))
+            cluster.propose(command)
+            cluster.advance(1)
+        return str(raised.exception)
+
+    def test_command_that_changes_a_frozen_instance_by_force_fails_the_test(self) -> None:
+        self.assertIn("the command 7 has changed a frozen instance by force", self.failure(7))
+
+    def test_timer_that_changes_a_frozen_instance_by_force_fails_the_test(self) -> None:
+        self.assertIn("a timer has changed a frozen instance by force", self.failure(0))
+
+    def test_constructors_and_cached_properties_may_set_attributes(self) -> None:
+        with Cluster(self.application(lambda state: state.update(a=Account(state["a"].euros + 1)))) as cluster:  # type: ignore[arg-type]
+            for command in ("a", 1, 1):
+                cluster.propose(command)
 
 
 class NewStateWarningTests(SynchronousTestCase):

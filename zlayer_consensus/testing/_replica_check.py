@@ -1,27 +1,33 @@
-"""Notices in a test that members differ, or that a query changes the state."""
+"""Notices in a test that members differ, that a query changes the state, or a command a frozen instance."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from twisted.internet.defer import maybeDeferred
 
 from .._encoding.raft_types import RaftTypes
 from .._encoding.refusals import parts_of
+from .._encoding.typed import Capture
 from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired
-from ..storage import FunctionStateMachine, IStateDigest
+from ..storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateTimers
 from ._difference import difference
 from ._node_internals import NodeInternals
 
 _CHECKED: Final = 20
-"""How many changes, and queries of each kind, are checked one by one. Hashing a large state each time would be slow."""
+"""How many changes, and calls of each class, are checked one by one. Hashing a large state each time would be slow."""
 _RULE: Final = (
     "A command must have the same effect everywhere: it must not use a clock, random numbers, the order of a set, or "
     "anything else outside its arguments and the state. A query must change nothing"
+)
+_FROZEN_RULE: Final = (
+    "That change could get into an earlier snapshot, and count twice after a restart. Replace the instance, as with "
+    "dataclasses.replace, or make its class mutable"
 )
 
 
@@ -35,6 +41,8 @@ class ReplicaCheck:
         """By index: the first node that has applied a command, its encoded outcome, and that as text."""
         self._digests: dict[int, tuple[int, object]] = {}
         self._queries = Counter[object]()
+        self._guarded = defaultdict[object, set[int]](set)
+        """For each class of commands, the entries at which frozen instances were checked."""
 
     def watch(self, node: ConsensusNode, types: RaftTypes) -> None:
         """Check the changes and the queries of a node from now on."""
@@ -63,6 +71,27 @@ class ReplicaCheck:
 
         node.on_state_change(changed)
         NodeInternals(node).wrap_queries(checked)
+        machine: Any = node.machine
+        if isinstance(machine, FunctionStateMachine) and machine.capture(checks=False).shares_instances:
+            for name in ("apply", "on_timer") if IStateTimers.providedBy(machine) else ("apply",):
+                setattr(machine, name, partial(self._guard_frozen, machine, getattr(machine, name)))
+
+    def _guard_frozen(self, machine: FunctionStateMachine, method: Callable[..., object], *arguments: Any) -> object:
+        """Call ``apply`` or ``on_timer``, and check that this does not change a capture from before."""
+        first, index = arguments[0], arguments[-1].index
+        checked = self._guarded[type(first)]
+        if not self.is_enabled or index in checked or len(checked) >= _CHECKED:
+            return method(*arguments)
+        checked.add(index)
+        capture = machine.capture(checks=False)
+        deque(capture.take(), maxlen=0)
+        before = _hash(machine, capture)
+        try:
+            return method(*arguments)
+        finally:
+            if not capture.obstacle and _hash(machine, capture) != before:
+                what = "a timer" if isinstance(first, ApplyContext) else f"the command {first!r}"
+                self.failure = self.failure or f"{what} has changed a frozen instance by force. {_FROZEN_RULE}"
 
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
         error, shown = change.error, repr(change.error or change.result)[:200]
@@ -122,9 +151,13 @@ def _digest(node: ConsensusNode) -> tuple[object, object] | None:
     if IStateDigest.providedBy(machine):
         _ = maybeDeferred(machine.state_digest).addCallbacks(found.append, lambda _: None)
         return (machine.digest_kind, found[0]) if found else None
+    digest = _hash(machine) if isinstance(machine, FunctionStateMachine) else None
+    return None if digest is None else ("", digest)
+
+
+def _hash(machine: FunctionStateMachine, capture: Capture | None = None) -> bytes | None:
     with suppress(ConversionError):  # the snapshot at the end reports it
-        if isinstance(machine, FunctionStateMachine):
-            return "", list(machine.digest_steps())[-1]
+        return b"".join(machine.digest_steps(capture))
     return None
 
 
