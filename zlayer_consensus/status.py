@@ -294,6 +294,7 @@ class DigestStatus(Struct, frozen=True):
     :param compared: at the leader: in its last comparison, every member had a digest for this entry or a later one.
         None at other nodes, and if no comparison is to be expected: there is a single member, ``digest_interval`` is 0,
         the state has never changed, or the cluster lacks disk space.
+    :param hashing: the entry whose digest this node is computing now, or 0.
     """
 
     kind: str
@@ -303,6 +304,7 @@ class DigestStatus(Struct, frozen=True):
     alarms: int
     started_after: int = 0
     compared: int | None = None
+    hashing: int = 0
 
 
 class CollectorStatus(Struct, frozen=True):

@@ -6,7 +6,7 @@ import json
 import pickle
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from dataclasses import dataclass, replace
 from itertools import count
 from random import Random
@@ -21,8 +21,8 @@ from tests.kits.applications import alarms
 from tests.kits.applications.functions import function_application
 from tests.kits.applications.limiters import limiter, upgrade
 from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, IStateMachine
+from zlayer_consensus._encoding.typed import Capture
 from zlayer_consensus.errors import DomainError, TypesChanged
-from zlayer_consensus.node._state._pauses import ApplyPauses
 from zlayer_consensus.testing._difference import difference
 from zlayer_consensus.testing.simulation import Read, Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
@@ -111,17 +111,24 @@ class ApplyFunctionTests(StatesTestCase):
         self.assertGreater(counts["ok read"], 10)
 
     @pytest.mark.slow
-    def test_encoding_the_state_takes_simulated_time(self) -> None:
-        run, seconds = ApplyPauses.run, []
+    def test_commands_are_applied_while_a_capture_is_encoded(self) -> None:
+        value, states = Capture.value, list[tuple[Any, Any]]()
 
-        async def timed(pauses: ApplyPauses, purpose: str, steps: Iterator[bytes]) -> tuple[list[bytes], float]:
-            result = await run(pauses, purpose, steps)
-            seconds.append(result[1])
-            return result
+        def remembered(machine: FunctionStateMachine, *, checks: bool) -> Capture:
+            made = capture(machine, checks=checks)
+            machines[made] = machine
+            return made
 
-        self.patch(ApplyPauses, "run", timed)
+        def compared(made: Capture) -> Generator[bytes, None, Any]:
+            found = yield from value(made)
+            states.append((found[0], dict(machines[made].state)))
+            return found
+
+        capture, machines = FunctionStateMachine.capture, dict[Capture, FunctionStateMachine]()
+        self.patch(FunctionStateMachine, "capture", remembered)
+        self.patch(Capture, "value", compared)
         self.passes(Scenario(function_application({}, tally), commands=keys), (2, 12))
-        self.assertGreater(max(seconds), 0)
+        self.assertTrue(any(captured != live for captured, live in states))
 
     @pytest.mark.slow
     def test_while_leader_is_not_run_in_a_simulation(self) -> None:

@@ -99,6 +99,7 @@ class Runtime:
             clock=self.lifecycle.clock,
             budget=budget or TimeBudget(clock),
             wall_clock=wall_clock,
+            processor_clock=loop_work or clock.seconds,
             log=log,
             events=events,
             chunk_sizes=chunk_sizes or ChunkSizes(),

@@ -332,7 +332,8 @@ class ClusterCommandTests(RemoteTestCase):
     def test_status_waits_for_state_digest_comparison_after_a_restart(self) -> None:
         self.node.membership = Membership.initial([member(1)])
         restarted = DigestStatus("kind", 0, 0, "", 0, started_after=7, compared=7)
-        steps = [structs.replace(restarted, index=8, compared=8), structs.replace(restarted, index=8)]
+        hashing = structs.replace(restarted, hashing=8)
+        steps = [structs.replace(restarted, index=8, compared=8), structs.replace(restarted, index=8), hashing]
 
         async def later(*_: object) -> None:
             self.node.digest = steps.pop()
@@ -341,8 +342,11 @@ class ClusterCommandTests(RemoteTestCase):
             for self.node.digest in (structs.replace(restarted, compared=None), None):  # no comparison can happen
                 self.assertEqual(self.run_program("status", "--wait").stderr, "")
             self.node.digest = restarted
+            named = self.node.metrics
+            self.patch(self.node, "metrics", lambda: structs.replace(named(), name="node-1"))
             notes = self.run_program("status", "--wait").stderr
-            self.assertEqual(notes, "waiting for the next comparison of the members' states\n")
+            waiting = "waiting for the next comparison of the members' states"
+            self.assertEqual(notes.splitlines(), [waiting, f"{waiting} (hashing now: node-1)", waiting])
         self.assertEqual(steps, [])
 
     def test_status_waits_until_the_new_version_is_applied(self) -> None:

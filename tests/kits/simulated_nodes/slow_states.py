@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, cast
 
 from twisted.internet.task import Clock
 
 from tests.kits.turns import turn
+from zlayer_consensus._encoding.typed import Capture
 from zlayer_consensus.storage import FunctionStateMachine
 
 from .node_cluster import apply
@@ -18,34 +19,45 @@ _STEP = 0.004
 
 
 class SlowMachine(FunctionStateMachine):
-    """Takes ``seconds`` for each snapshot and digest, in short steps, before it reads the state."""
+    """Takes time for each snapshot and digest, in short steps, before it reads the state.
+
+    :ivar seconds: the time for encoding.
+    :ivar capture_seconds: the time for capturing.
+    :ivar capturing, encoding: how many of these are under way.
+    """
 
     def __init__(self, clock: Clock, seconds: float = 0.0) -> None:
         super().__init__({}, apply)
         self._clock = clock
-        self.seconds = seconds
+        self.seconds, self.capture_seconds = seconds, 0.0
         self.snapshots: list[float] = []
         """When each snapshot started."""
         self.digests: list[float] = []
-        self.busy = 0
+        self.capturing = self.encoding = 0
 
-    def snapshot_steps(self) -> Iterator[bytes]:
+    def capture(self, *, checks: bool) -> Capture:
+        capture: Any = super().capture(checks=checks)
+        steps = capture.take()
+        capture.take = lambda: self._slowly("capturing", self.capture_seconds, steps)
+        return cast("Capture", capture)
+
+    def snapshot_steps(self, capture: Capture | None = None) -> Iterator[bytes]:
         self.snapshots.append(self._clock.seconds())
-        return self._slowly(super().snapshot_steps())
+        return self._slowly("encoding", self.seconds, super().snapshot_steps(capture))
 
-    def digest_steps(self) -> Iterator[bytes]:
+    def digest_steps(self, capture: Capture | None = None) -> Iterator[bytes]:
         self.digests.append(self._clock.seconds())
-        return self._slowly(super().digest_steps())
+        return self._slowly("encoding", self.seconds, super().digest_steps(capture))
 
-    def _slowly(self, steps: Iterator[Any]) -> Iterator[bytes]:
-        self.busy += 1
+    def _slowly(self, counter: str, seconds: float, steps: Iterator[bytes]) -> Iterator[bytes]:
+        vars(self)[counter] += 1
         try:
-            for _ in range(round(self.seconds / _STEP)):
+            for _ in range(round(seconds / _STEP)):
                 self._clock.rightNow += _STEP
                 yield b""
             yield from steps
         finally:
-            self.busy -= 1
+            vars(self)[counter] -= 1
 
 
 def run_by_turns(clock: Clock, condition: Any) -> None:

@@ -57,9 +57,9 @@ class UnserializableStateTests(SynchronousTestCase):
         machine: Any = self.leader.machine
         encode = machine.snapshot_steps
 
-        def snapshot() -> Iterator[bytes]:
+        def snapshot(capture: object) -> Iterator[bytes]:
             tried.append(self.leader.metrics().last_applied)
-            chunks: Iterator[bytes] = encode()
+            chunks: Iterator[bytes] = encode(capture)
             return chunks
 
         self.patch(machine, "snapshot_steps", snapshot)

@@ -8,14 +8,16 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
 from tests.kits.applications.functions import function_application
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, failing_tasks, log_lines, parts, propose_all
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, apply, failing_tasks, log_lines, parts, propose_all
 from tests.kits.simulated_nodes.slow_states import SlowMachine, run_by_turns
 from zlayer_consensus import ApplyContext, ConsensusConfig, ConsensusNode
 from zlayer_consensus.status import DigestStatus
-from zlayer_consensus.storage import FunctionStateMachine, MemStateMachine
+from zlayer_consensus.storage import FunctionStateMachine, IStateDigest, MemStateMachine
 from zlayer_consensus.testing import Cluster
 
 from .._helpers import UpgradeTestCase
@@ -130,18 +132,18 @@ class DigestEntryTests(DigestCase):
 class SlowDigestTests(DigestCase):
     @pytest.mark.slow
     def test_slow_digest_covers_exactly_the_state_at_its_entry(self) -> None:
-        """A member applies no later entry while it hashes, so its digest equals the leader's however long it takes."""
+        """A member applies later entries while it hashes, and still has the leader's digest."""
         self.start_cluster()
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 12.0
         term = self.leader.metrics().term
         self.write(1)
-        run_by_turns(self.cluster.clock, lambda: slow.machine.busy)
+        run_by_turns(self.cluster.clock, lambda: slow.machine.encoding)
         index = slow.metrics().last_applied
         write = self.leader.propose(["set", "a", 2])
-        run_by_turns(self.cluster.clock, lambda: write.called and slow.metrics().commit_index > index)
-        self.assertEqual((slow.machine.busy, slow.machine.state), (1, {"a": 1}))
-        run_by_turns(self.cluster.clock, lambda: not slow.machine.busy)
+        run_by_turns(self.cluster.clock, lambda: write.called and slow.machine.state == {"a": 2})
+        self.assertEqual((slow.machine.encoding, digest_of(slow).hashing), (1, index))
+        run_by_turns(self.cluster.clock, lambda: not slow.machine.encoding)
         slow.machine.seconds = 0.0
         own, leaders = (parts(node).digests.report().digests[0] for node in (slow, self.leader))
         self.assertEqual((own, own.index, self.leader.metrics().term), (leaders, index, term))
@@ -153,8 +155,38 @@ class SlowDigestTests(DigestCase):
         slow = self.cluster.followers()[0]
         slow.machine.seconds = 25.0
         self.write()
-        run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.busy)
+        run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.encoding)
         self.assertEqual(len(self.leader.machine.digests), 1)
+
+    def test_member_that_is_hashing_has_not_passed_that_entry_and_begins_no_second_digest(self) -> None:
+        """This holds for a machine's own ``state_digest``, too."""
+        self.lines, self.cluster = log_lines(self), NodeCluster(self)
+        waiting: list[Deferred[bytes]] = []
+
+        @implementer(IStateDigest)
+        class Machine(FunctionStateMachine):
+            digest_kind = "test"
+            is_slow = False
+
+            def state_digest(self) -> Any:
+                if not self.is_slow:
+                    return b"equal"
+                waiting.append(Deferred())
+                return waiting[-1]
+
+        self.cluster.make_machine = lambda: MemStateMachine(Machine({}, apply))
+        self.leader = self.cluster.bootstrap(1, 2, 3)
+        slow = self.cluster.followers()[0]
+        slow.machine.is_slow = True
+        for value in range(3):
+            self.write(value)
+            self.wait()
+        self.assertEqual(len(waiting), 1)
+        self.assertEqual(parts(slow).digests.report().applied, digest_of(slow).hashing - 1)
+        slow.machine.is_slow = False
+        waiting[0].callback(b"equal")
+        self.wait(70)  # its rest is twice the time that it took
+        self.assert_all_agree()
 
     @pytest.mark.slow
     def test_expensive_digests_are_requested_less_often(self) -> None:
@@ -163,7 +195,9 @@ class SlowDigestTests(DigestCase):
         for value in range(16):
             self.write(value)
             self.wait(5)
-        self.assertGreater(min(second - first for first, second in pairwise(self.leader.machine.digests)), 30)
+        gaps = [second - first for first, second in pairwise(self.leader.machine.digests)]
+        # The rest counts processor time. A hundred times the time on the clock would be 45 s.
+        self.assertTrue(gaps and all(30 < gap < 42 for gap in gaps), gaps)
 
     def test_member_that_catches_up_skips_old_digest_requests(self) -> None:
         self.start_cluster(digest_interval=1.0)
@@ -185,7 +219,7 @@ class SlowDigestTests(DigestCase):
         node = self.cluster.followers()[0]
         node.machine.seconds = 1000.0
         self.write()
-        run_by_turns(self.cluster.clock, lambda: node.machine.busy)
+        run_by_turns(self.cluster.clock, lambda: node.machine.encoding)
         stopped = node.shutdown()
         run_by_turns(self.cluster.clock, lambda: stopped.called)
         self.assertEqual(len(parts(node).pauses._pauses), 1)  # that of the shutdown

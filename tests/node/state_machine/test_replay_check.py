@@ -218,7 +218,7 @@ class StartupCheckTests(DeployCase):
         self.start_cluster(1)
         self.compare()
         self.kill(1)
-        self.patch(FunctionStateMachine, "digest_steps", lambda _machine: 1 / 0)
+        self.patch(FunctionStateMachine, "digest_steps", lambda *_: 1 / 0)
         self.assert_diverges(self.start(1, seats.first))
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
@@ -283,7 +283,7 @@ class SlowStartupCheckTests(DeployCase):
         self.machine.seconds = 20.0
         with patch.object(cluster, "result"):  # waiting for the start would run all slices of the check
             self.node = cluster.make(node_id, None, self.stores[node_id].reopened(self.machine))
-        run_by_turns(cluster.clock, lambda: self.machine.busy)
+        run_by_turns(cluster.clock, lambda: self.machine.encoding)
 
     def test_reads_snapshots_and_later_entries_wait_for_startup_check(self) -> None:
         node, clock = self.node, self.cluster.clock
@@ -304,7 +304,7 @@ class SlowStartupCheckTests(DeployCase):
     def test_node_votes_during_startup_check(self) -> None:
         self.cluster.crash(self.leader.node_id)
         run_by_turns(self.cluster.clock, lambda: any(node.is_leader for node in self.cluster.nodes.values()))
-        self.assertEqual(self.machine.busy, 1)
+        self.assertEqual(self.machine.encoding, 1)
 
     def test_shutdown_during_startup_check_takes_no_snapshot(self) -> None:
         stopped = self.node.shutdown()

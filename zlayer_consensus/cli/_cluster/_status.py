@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import click
@@ -176,7 +176,7 @@ def _not_upgraded(responses: Sequence[Response]) -> str:
         return ""
     behind = [status for status in statuses if 0 < status.applied_version < status.application_version]
     if any(status.cluster_version < status.application_version for status in behind):
-        return f"the leader to compare the members, and raise the version to {versions.pop()}"
+        return f"the leader to compare the members, and raise the version to {versions.pop()}{_hashing(statuses)}"
     return f"{', '.join(status.name for status in behind)} to convert the state" if behind else ""
 
 
@@ -202,7 +202,13 @@ def _not_compared(responses: Sequence[Response], has_alarm: bool) -> str:
         and (compared <= status.digest.started_after or not status.digest.index)
         for status in statuses
     )
-    return "the next comparison of the members' states" if pending else ""
+    return f"the next comparison of the members' states{_hashing(statuses)}" if pending else ""
+
+
+def _hashing(statuses: Iterable[Status]) -> str:
+    """Return a remark that names the members that are computing a digest, which takes long for a large state."""
+    names = sorted(status.name for status in statuses if status.digest is not None and status.digest.hashing)
+    return f" (hashing now: {', '.join(names)})" if names else ""
 
 
 def _statuses(responses: Sequence[Response]) -> dict[int, Status]:

@@ -30,7 +30,7 @@ class ChunkSizes:
     :param batch_bytes: a batch of proposals is complete when it has this many bytes.
     :param part_bytes: bytes of a migration's changes in one entry.
     :param session_bytes: bytes of client sessions' replies in one chunk of a snapshot.
-    :param encode_step_seconds: if positive, the pause after each step of encoding a ``FunctionStateMachine``, or of
+    :param encode_step_seconds: if positive, the pause after each step of capturing or encoding a plain state, or of
         building indexes. Without it, the work would take no time on a simulated clock, and never be interrupted.
     """
 
@@ -49,6 +49,7 @@ class NodeContext:
     :param clock: a :class:`~._clock.NodeClock`: monotonic time, and timers that end with the node.
     :param budget: divides work for clients among the turns of the event loop.
     :param wall_clock: seconds since 1970.
+    :param processor_clock: the processor seconds that the loop's thread has used; on a test clock, the time of that.
     :param events: keeps the latest lines of ``log``.
     :param make_worker: returns a new worker with a name, for the application's methods.
     :param check_command: see :class:`~zlayer_consensus.Application`.
@@ -60,6 +61,7 @@ class NodeContext:
     clock: Any
     budget: TimeBudget
     wall_clock: Callable[[], float]
+    processor_clock: Callable[[], float]
     log: Logger
     events: RecentEvents
     chunk_sizes: ChunkSizes

@@ -36,9 +36,11 @@ from .._writes._applier import Applier
 _DEFAULT_ENTRIES = 10_000
 """The least number of entries between two snapshots, unless ``snapshot_logs_since_last`` is set."""
 _REST_FACTOR = 20
-"""After a snapshot has paused applying, the next one waits so many times as long."""
+"""After the node has encoded a state itself, the next snapshot waits for so many times the processor time of that."""
 _SHUTDOWN_SECONDS = 5.0
 """The snapshot at a shutdown is given up after this time."""
+_CLEARLY_LONGER = 1.5
+"""It is not started if the last encoding took so many times as long. Without a capture, it is somewhat faster."""
 _BYTES_PER_SECOND = 100e6
 """The speed that is assumed until a snapshot has been timed. It is optimistic for a database."""
 _CHECK_POLL_SECONDS = 0.1
@@ -119,7 +121,8 @@ class SnapshotBuilder(Part):
             return True
         # The share keeps the cost of an entry from growing with the state (dissertation §5.1.2). The time keeps the
         # replay at a start short if commands are small but slow.
-        if log_bytes < newest.size // 2 and applied.seconds - self._started_at_seconds < self._write_seconds:
+        cost = min(self._write_seconds, self._processor.encoding_seconds() or inf)
+        if log_bytes < newest.size // 2 and applied.seconds - self._started_at_seconds < cost:
             return False
         # The voters get here at the same entry. They take turns, so that a majority keeps its speed.
         now: float = self._clock.seconds()
@@ -129,7 +132,7 @@ class SnapshotBuilder(Part):
 
     def _expected_seconds(self, size: int) -> float:
         """Return how long a snapshot of a large state of that size will take."""
-        return self._write_seconds or size / _BYTES_PER_SECOND
+        return self._write_seconds or max(size / _BYTES_PER_SECOND, self._processor.encoding_seconds())
 
     @property
     def busy(self) -> bool:
@@ -192,9 +195,11 @@ class SnapshotBuilder(Part):
             reason = "the members' states differ"
         elif reason := self._applied.why_unreadable or self._processor.why_no_snapshot():
             pass
-        elif not self._processor.replays_commands and self._is_too_large_for_shutdown():
+        elif self._is_too_large_for_shutdown():
             reason = too_slow
         else:
+            if self._processor.replays_commands:
+                self.abandon()  # one that is under way would have to be followed by another, for which no time is left
             try:
                 await self._lifecycle.task(self.request()).addTimeout(_SHUTDOWN_SECONDS, self._clock)
             except TimedOut:
@@ -214,6 +219,8 @@ class SnapshotBuilder(Part):
 
     def _is_too_large_for_shutdown(self) -> bool:
         """Return whether a snapshot would not be complete in time. A small state is always worth a try."""
+        if self._processor.replays_commands:
+            return self._processor.encoding_seconds() > _CLEARLY_LONGER * _SHUTDOWN_SECONDS
         size: int = self._processor.status().get("state_bytes") or 0
         return size >= self._config.large_snapshot_bytes and self._expected_seconds(size) > _SHUTDOWN_SECONDS
 
@@ -242,8 +249,8 @@ class SnapshotBuilder(Part):
         task = self._task = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._build(point, chunks))
         _ = task.addBoth(self._ended)
 
-    def _rest_after(self, paused: float) -> None:
-        self._rest_until = self._clock.seconds() + _REST_FACTOR * paused
+    def _rest_after(self, worked: float) -> None:
+        self._rest_until = self._clock.seconds() + _REST_FACTOR * worked
 
     async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
         """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
@@ -398,11 +405,13 @@ class _Joined(Iterator[Any]):
             raise TypeError(f"snapshot has returned {type(chunks).__qualname__}, not an iterator")
         self._chunks = self._source = iter(chunks)
         self._index = index
+        self._first: list[Any] = []
 
     def capture(self) -> None:
         """Take the application's first chunk in advance, because a generator looks at the state only then."""
         with self.saving():
-            self._chunks = chain(list(islice(self._source, 1)), self._source)
+            self._first = list(islice(self._source, 1))
+        self._chunks = chain(self._first, self._source)
 
     def saving(self) -> AbstractContextManager[None]:
         """Convert exceptions of the application; see :func:`_saving`."""
@@ -424,6 +433,9 @@ class _Joined(Iterator[Any]):
         raise StopIteration
 
     def close(self) -> None:
+        """End the application's work, also if the snapshot has ended before its first Deferred was waited for."""
+        if self._first and isinstance(self._first[0], Deferred):
+            self._first[0].addErrback(lambda _: None).cancel()
         close = getattr(self._source, "close", None)
         if close is not None:
             close()

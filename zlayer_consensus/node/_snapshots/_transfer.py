@@ -508,6 +508,7 @@ class SnapshotReceiver(Part):
                 self._space.snapshot_ended(self._applied.bytes)
             self._driver.snapshot_installed(point)
             return
+        self._builder.abandon()  # a request may have started another one while this one was published
         self._driver.snapshot_installed(point)
         await self._applier.load()
         self._space.snapshot_ended(self._applied.bytes)

@@ -54,7 +54,7 @@ class Digests(Part):
         driver: Driver,
         peers: Peers,
         state: AppliedState,
-        digest: Callable[[], object],
+        digest: Callable[[Callable[[float], object]], object],
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -74,8 +74,10 @@ class Digests(Part):
         self.members_differ = False
         """Whether this node has seen members differ, and has not seen them agree since."""
         self._hashing: Deferred[None] | None = None
+        self._hashing_at = 0
+        """The entry whose digest that is, or 0. Later entries are applied meanwhile."""
         self._cost = 0.0
-        """Seconds that the last digest took."""
+        """Seconds that the last digest took: processor time if the node has hashed the state itself."""
         self._hashed_at = float("-inf")
         """When it was complete."""
         self._agreed = 0
@@ -139,14 +141,16 @@ class Digests(Part):
     def apply(self, payload: bytes) -> None:
         """Take a digest for the ``DIGEST`` entry that was just applied, unless it is a record.
 
-        Skip this during a replay of the log, and shortly after the last digest, so that a slow member can catch up.
+        Skip this during a replay of the log, and during or just after another digest, so that a member can catch up.
         """
         if payload:
             if record := RecordedDigest.decode(payload):
                 self._recorded = record.entry
             return
         index = self._entry = self._state.index
-        if self._kind and index > self._replayed and self._has_rested(_SKIP_FACTOR * self._cost):
+        is_free = self._hashing is None and self._has_rested(_SKIP_FACTOR * self._cost)
+        if self._kind and index > self._replayed and is_free:
+            self._hashing_at = index
             self._hashing = self._lifecycle.task(self._keep_digest(index))
             _ = self._hashing.addBoth(self._hashed)
 
@@ -158,9 +162,9 @@ class Digests(Part):
 
     async def take(self) -> bytes:
         """Return the digest of the present state, or ``FAILED``."""
-        started, digest = self._clock.seconds(), FAILED
+        started, digest, worked = self._clock.seconds(), FAILED, list[float]()
         try:
-            digest = await self._lifecycle.guard(Deferred.fromCoroutine(self._digest()))
+            digest = await self._lifecycle.guard(Deferred.fromCoroutine(self._digest(worked.append)))
         except CancelledError:
             raise
         except ConversionError as error:
@@ -171,11 +175,11 @@ class Digests(Part):
         else:
             self._tasks.succeeded(_HASHING)
         self._hashed_at = self._clock.seconds()
-        self._cost = self._hashed_at - started
+        self._cost = worked[0] if worked else self._hashed_at - started
         return digest
 
-    async def _digest(self) -> bytes:
-        digest = self._lifecycle.in_own_context(self._digest_of_state)
+    async def _digest(self, worked: Callable[[float], object]) -> bytes:
+        digest = self._lifecycle.in_own_context(self._digest_of_state, worked)
         if isinstance(digest, Deferred):
             digest = await digest
         if not isinstance(digest, bytes) or not 0 < len(digest) <= MAX_DIGEST_BYTES:
@@ -183,7 +187,7 @@ class Digests(Part):
         return digest
 
     def _hashed(self, _result: Failure | None) -> None:
-        self._hashing = None  # it fails only if the state was replaced, or the node stops
+        self._hashing, self._hashing_at = None, 0  # it fails only if the state was replaced, or the node stops
 
     def forget(self) -> None:
         """Drop all digests, for example because the state was replaced. The leader then asks for a new one."""
@@ -194,7 +198,8 @@ class Digests(Part):
 
     def report(self) -> DigestReply:
         """Return the kept digests, and up to which entry no other will follow."""
-        return DigestReply(self._kind, tuple(self._kept), self._state.index - (self._hashing is not None))
+        passed = self._hashing_at - 1 if self._hashing_at else self._state.index
+        return DigestReply(self._kind, tuple(self._kept), passed)
 
     @property
     def _newest_index(self) -> int:
@@ -208,7 +213,14 @@ class Digests(Part):
         compares = self._enabled and core.leads and len(core.membership.members) > 1 and not core.full_members
         compared = self._all_reported if compares and self._state.changed_at else None
         return DigestStatus(
-            self._kind, self._newest_index, self._agreed, self._alarm, self.alarms, self._replayed, compared
+            kind=self._kind,
+            index=self._newest_index,
+            agreed=self._agreed,
+            alarm=self._alarm,
+            alarms=self.alarms,
+            started_after=self._replayed,
+            compared=compared,
+            hashing=self._hashing_at,
         )
 
     # The comparison with the other members.

@@ -3,5 +3,6 @@
 Versions and the check of a replay guard that.
 
 - ``_processor``, ``_applying``: appending commands, and applying them.
+- ``_plain_state``: snapshots and digests of a ``FunctionStateMachine``.
 - ``_versions``, ``_conversions``, ``_replay_check``: upgrades, the snapshot after one, and the check of a replay.
 """
