@@ -139,6 +139,7 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.large_log
 	@$(BIN)/python -m tests.acceptance.migration
 	@$(BIN)/python -m tests.acceptance.large_database --gigabytes $(GIGABYTES)
+	@$(BIN)/python -m tests.acceptance.large_state
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)

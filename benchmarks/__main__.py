@@ -21,6 +21,7 @@ from ._clients import measure_callers
 from ._coordination import measure_coordination
 from ._idle import measure_idle
 from ._indexes import measure_indexes
+from ._large_states import measure_large_states
 from ._live_queries import measure_live_queries
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
@@ -91,6 +92,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     match part:
         case "toolkit":
             yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds)
+        case "states":
+            yield from measure_large_states(home, 20_000 if quick else 1_000_000, options.against)
         case "payments":
             accounts, duration = (1000, seconds / 5) if quick else (100_000, seconds)
             yield from measure_payments(home, accounts, options.rounds, duration, options.against)

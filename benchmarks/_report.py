@@ -62,6 +62,16 @@ _COSTS: Final = (
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
     "toolkit": (Column("callers", "callers"), Column("commands, transport", "cluster"), *_LATENCIES),
+    "states": (
+        Column("objects", "objects", 9),
+        Column("shape", "shape", 19),
+        _CLUSTER,
+        Column("longest write (s)", "longest_s"),
+        Column("50 % (ms)", "p50_ms"),
+        Column("snapshot (s)", "snapshot_s"),
+        Column("size (MB)", "size_mb"),
+        _MEMORY,
+    ),
     "payments": (
         Column("call", "call"),
         _CLUSTER,

@@ -21,6 +21,7 @@ from . import (
     kill_all,
     large_database,
     large_log,
+    large_state,
     memory,
     responses,
     snapshot_load,
@@ -119,6 +120,10 @@ class ScenarioTests(TestCase):
         """The member misses more than ``max_in_snapshot_log_to_keep`` entries."""
         raft = {"probation": 1, "max_in_snapshot_log_to_keep": 10}
         await large_database.LargeDatabase(self.harness(raft, {}, large_database.APPLICATION), 20e6, absence=1).run()
+
+    async def test_large_plain_state_goes_through_a_deploy_a_kill_and_a_new_member_without_a_failed_call(self) -> None:
+        """The members compare their states more often than by default, or ``status --wait`` would take long."""
+        await large_state.LargeState(self.harness({"digest_interval": 1}, {}, large_state.APPLICATION), 10_000).run()
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
     async def test_memory_does_not_grow_while_clients_and_members_join_and_leave(self) -> None:

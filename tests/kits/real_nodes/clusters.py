@@ -180,12 +180,16 @@ class Checkout(ZLayer):
 
     def __init__(self, directory: str, source: str, application: str) -> None:
         self.modules = f"{directory}-modules"
-        os.makedirs(self.modules)
-        os.symlink(os.path.abspath(f"{source}/zlayer_consensus"), f"{self.modules}/zlayer_consensus")
-        for name in ("tests", "benchmarks"):
-            os.symlink(ROOT / name, f"{self.modules}/{name}")
-        path = os.pathsep.join([self.modules, str(ROOT)])  # twistd finds its plugin in the second
-        super().__init__(directory, application=application, variables={"PYTHONPATH": path})
+        super().__init__(directory, application=application, variables={"PYTHONPATH": modules_of(source, self.modules)})
+
+
+def modules_of(source: str, directory: str) -> str:
+    """Return a ``PYTHONPATH`` with the product of a checkout, and the tests of this one, linked in a new directory."""
+    os.makedirs(directory)
+    os.symlink(os.path.abspath(f"{source}/zlayer_consensus"), f"{directory}/zlayer_consensus")
+    for name in ("tests", "benchmarks"):
+        os.symlink(ROOT / name, f"{directory}/{name}")
+    return os.pathsep.join([directory, str(ROOT)])  # twistd finds its plugin in the second
 
 
 class Etcd(HttpCluster):

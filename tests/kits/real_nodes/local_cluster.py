@@ -96,7 +96,7 @@ class LocalCluster:
         """The directory with the CA and the certificates of all nodes."""
         self._reactor = reactor
         self._tables = {"raft": dict(raft or {}), "storage": dict(storage or {})}
-        self._application = application
+        self.application = application
         self._token = token
         self._encrypted = encrypted
         self._environment = environment
@@ -331,7 +331,7 @@ class LocalCluster:
             "[node]",
             f"id = {node.node_id}",
             'data_dir = "data"',
-            f"application = {json.dumps(self._application)}",
+            f"application = {json.dumps(self.application)}",
             "[listen]",
             f'peer = "{peer}"',
             f'client = "{client}"',
