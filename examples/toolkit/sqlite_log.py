@@ -18,6 +18,7 @@ PRAGMA locking_mode = EXCLUSIVE;  -- the first write takes a lock, and keeps it 
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = FULL;  -- each commit waits for the disk
 PRAGMA fullfsync = ON;  -- on macOS, too
+PRAGMA secure_delete = OFF;  -- or a purge writes as much as it deletes, and fails on a disk that is almost full
 CREATE TABLE IF NOT EXISTS meta (key TEXT PRIMARY KEY, value BLOB);
 CREATE TABLE IF NOT EXISTS log (idx INTEGER PRIMARY KEY, term INTEGER, kind INTEGER, crc INTEGER, raw BLOB);
 """
@@ -155,5 +156,7 @@ class SqliteLogStore:
 
     def _space(self, keep):
         usage = shutil.disk_usage(self.location)
-        self.full = usage.free < keep
-        return DiskSpace(usage.free, keep, usage.total)
+        # A purge does not shrink the file, but later entries reuse its pages.
+        [(unused,)] = self._db.execute("SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size")
+        self.full = usage.free + unused < keep
+        return DiskSpace(usage.free + unused, keep, usage.total)
