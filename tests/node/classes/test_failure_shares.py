@@ -56,6 +56,8 @@ def test_few_calls_that_have_all_failed_excuse_only_so_many_more(former_calls: i
         pytest.param((0.5, 1800), [(1, 900)], False, 0.5, id="the other has the next release"),
         pytest.param((0.5, 100), [(0, 450)], False, 0.1, id="the one with the failures is missing"),
         pytest.param((0.5, 100), [(0, 900)], True, 0, id="the bug is fixed"),
+        pytest.param((1, 600), [(0, 100)], True, 0, id="an outage is over"),
+        pytest.param((1, 600), [(0, 100)], False, 0.857, id="an outage may go on at the one that is missing"),
         pytest.param((0.1, 1000), [(1, 500)], True, 1, id="the method has ceased to work"),
         pytest.param((0.5, 100), [(0, 3)], True, 0.5, id="all have restarted"),
         pytest.param((0.1, 100), [(1, 5)], True, 0.1, id="a few failures after a restart"),
@@ -205,6 +207,20 @@ class FieldsTests(DeployTestCase):
         new = self.deploy(2, "bug")
         self.failures([new.propose(Account.deposit(1)) for _ in range(40)])
         self.assertIn("in 31 of 31 calls", self.failure_of(new))
+
+    @pytest.mark.slow
+    def test_outage_that_good_releases_have_ended_excuses_no_broken_one(self) -> None:
+        for _ in range(6):
+            self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0)) for _ in range(100)]), 100)
+        for good in ("first", "second"):
+            for node_id in (2, 3, 1):
+                self.deploy(node_id, good)
+                self.cluster.run(1)
+            self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(1)) for _ in range(150)]), 0)
+            self.cluster.run(12, step=0.05)
+        new = self.deploy(2, "bug")
+        self.failures([new.propose(Account.deposit(1)) for _ in range(45)])
+        self.assertIn("deposit has failed in 5 of 5 calls", self.failure_of(new))
 
     def test_single_former_failure_does_not_excuse_a_method_that_always_fails(self) -> None:
         self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0))]), 1)

@@ -64,7 +64,8 @@ def updated_shares(
     for method, of_members in samples.items():
         old = recorded.get(method, Sample())
         failed, worked = map(sum, zip(*map(_counts, of_members), strict=True))
-        if keeps_former := not is_complete or failed + worked < RECENT_CALLS // 2:
+        has_healed = not failed and worked >= _ENOUGH_CALLS  # or an old outage would excuse every later bug
+        if keeps_former := not is_complete or (failed + worked < RECENT_CALLS // 2 and not has_healed):
             failed, worked = map(max, (failed, worked), _counts(old))
         new = Sample(round(failed / max(1, failed + worked), 3), failed + worked)
         if _differs(new, old) or new.calls >= 2 * old.calls:
