@@ -21,6 +21,8 @@ from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.tables import application_rule
 from zlayer_consensus.testing import Cluster
 
+from .fields._kit import Member
+
 NODES: list[Any] = []
 
 
@@ -166,6 +168,32 @@ def test_bases_may_share_what_they_inherit_override_require_or_merge() -> None:
         type("App", (one, other, Requires), {})
     del Requires.on_new_cluster
     zc.Application(dataclass(type("App", (one, other, Requires), {})))
+
+
+def extending(name: str) -> Any:
+    @dataclass
+    class Part(zc.Replicated):
+        def on_new_cluster(self: Any) -> None:
+            super().on_new_cluster()
+            self.ran.append(name)
+
+    Part.__name__ = name
+    return Part
+
+
+def test_bases_that_extend_a_method_with_super_all_run() -> None:
+    bases = extending("Leases"), extending("Orders")
+    app: Any = make_dataclass("App", [("ran", list[str], field(default_factory=list))], bases=bases)
+    restored = Member(app, Member(app), leads=False)
+    restored.lead(b"another cluster")
+    assert list(restored.state().ran) == ["Orders", "Leases"]
+
+
+def test_base_that_does_not_call_super_has_to_be_the_last_with_that_method() -> None:
+    leases, orders, plain = extending("Leases"), extending("Orders"), part("Plain", **MEMBERS["on_new_cluster"]())
+    type("App", (leases, orders, plain), {})
+    with pytest.raises(TypeError, match=r"on_new_cluster from both Plain and Orders.*super\(\)"):
+        type("App", (leases, plain, orders), {})
 
 
 def test_bases_may_have_equal_constants() -> None:

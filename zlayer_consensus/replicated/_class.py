@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import decimal
+import inspect
 import re
 from collections.abc import Mapping
 from dataclasses import Field
@@ -39,7 +40,7 @@ class Replicated(Describable):
 
     Its methods with :func:`command` change the state, and those with :func:`query` read it, and those with
     :func:`task` call the outside world. Methods and fields can be inherited. If unrelated bases declare the same name,
-    the class has to define it itself.
+    the class has to define it itself, unless it is a method that each of them extends with ``super()``.
 
     Every field needs a default, and one of the types that :func:`~zlayer_consensus.declare_raft_types`
     lists. Pass the class itself wherever an :class:`~zlayer_consensus.Application` is expected.
@@ -117,7 +118,7 @@ class Replicated(Describable):
     def on_new_cluster(self) -> None:
         """Override this to change the state when a cluster was restored from a backup; see :ref:`new-cluster`.
 
-        It runs like a migration, before any command.
+        It runs like a migration, before any command. Call ``super().on_new_cluster()``, so that other bases run, too.
         """
 
     @command(frees_space=True)
@@ -205,14 +206,23 @@ def _check_bases(cls: type) -> None:
     own_bases = [base for base in declared if not base.__module__.startswith("zlayer_consensus.")]
     for base in own_bases:
         for name, value in declared[base].items():
-            first = next(each for each in declared if name in declared[each])
-            # They are related if one overrides the other, or both override the same.
-            shared = set(own_bases).intersection(first.__mro__, base.__mro__)
-            if not any(name in declared[each] for each in shared) and not _may_hide(declared[first][name], value):
-                raise TypeError(
-                    f"{cls.__name__} inherits {name} from both {first.__name__} and {base.__name__}, and one would "
-                    f"hide the other; rename one of them, or define {name} in {cls.__name__}"
-                )
+            for first in (each for each in declared if name in declared[each]):
+                # They are related if one overrides the other, or both override the same.
+                shared = set(own_bases).intersection(first.__mro__, base.__mro__)
+                if any(name in declared[each] for each in shared) or _may_hide(declared[first][name], value):
+                    break
+                if not _calls_super(declared[first][name], name):
+                    raise TypeError(
+                        f"{cls.__name__} inherits {name} from both {first.__name__} and {base.__name__}, and one would "
+                        f"hide the other; rename one of them, define {name} in {cls.__name__}, or, for a method, call "
+                        f"super().{name} in {first.__name__}"
+                    )
+
+
+def _calls_super(method: Any, name: str) -> bool:
+    """Return whether a declaration is a method that passes its call on to the next base, judging by its names."""
+    function = inspect.unwrap(method.function if isinstance(method, Method) else method)
+    return inspect.isfunction(function) and {"super", name} <= set(function.__code__.co_names)
 
 
 def _may_hide(first: object, hidden: object) -> bool:
