@@ -6,6 +6,7 @@ Settings and messages only ever have the name, so they cannot show the secret.
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from typing import Final
 
 _PREFIX: Final = "env:"
@@ -20,3 +21,8 @@ def read_variable(path: str) -> bytes | None:
     """Return the content of the variable that a path stands for, or None if it is not set."""
     text = os.environ.get(path.removeprefix(_PREFIX))
     return None if text is None else os.fsencode(text)
+
+
+def anchored(path: str) -> str:
+    """Return a path by which a file can be read again after ``os.chdir``. What names no file stays as it is."""
+    return os.fspath(Path(path).absolute()) if os.path.exists(path) else path

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 import attrs
 
 from .._util.addresses import base_url
-from .._util.variables import names_variable, read_variable
+from .._util.variables import anchored, names_variable, read_variable
 
 if TYPE_CHECKING:
     from ..tls import ClientTls
@@ -143,7 +143,7 @@ class _Token:
 
     def __init__(self, token: str, path: str | None = None) -> None:
         self._token = token
-        self._path = path
+        self._path = None if path is None else anchored(path)
 
     def __call__(self) -> str:
         if self._path is not None and os.path.isfile(self._path):  # a pipe can be read only once

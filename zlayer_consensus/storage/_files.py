@@ -13,6 +13,7 @@ import stat
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TypeVar
 
 from twisted.logger import Logger
@@ -458,3 +459,9 @@ class RealFileSystem:
             os.ftruncate(fd, 0)
             _write_all(fd, f"{os.getpid()}\n".encode("ascii"), 0)
             return _RealLock(fd)
+
+
+def directory_on(file_system: IFileSystem, directory: str | os.PathLike[str]) -> str:
+    """Return the path of a store's directory. A real one is absolute, since the program may call ``os.chdir``."""
+    path = Path(directory).absolute() if isinstance(file_system, RealFileSystem) else directory
+    return os.fspath(path).rstrip("/") or "/"

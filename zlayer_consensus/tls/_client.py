@@ -8,6 +8,7 @@ from typing import Final
 from OpenSSL import SSL, crypto
 from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 
+from .._util.variables import anchored
 from ..errors import ConfigError
 from ._chains import read_certificates, trust
 from ._connection import HandshakeFailed, TlsConnection, refuses_certificate, tls_reason, wrap_endpoint
@@ -38,6 +39,7 @@ class ClientTls:
             raise ConfigError("certificate", certificate, "needs a key, and a key needs a certificate")
         if crl and not authority:
             raise ConfigError("crl", crl, "needs the authority that has signed it")
+        authority, certificate, key, crl = map(anchored, (authority, certificate, key, crl))
         self.files = authority, certificate, key, crl
         """The paths of authority, certificate, key and revocation list."""
         self._context = WatchedFiles((authority, certificate, key), self._load)

@@ -14,6 +14,7 @@ from twisted.internet.interfaces import IProtocolFactory, IReactorTime, IStreamC
 from twisted.logger import Logger
 
 from .._access.admission import RefusalLog, abort_all
+from .._util.variables import anchored
 from ..errors import ConfigError
 from ._chains import (
     first_to_expire,
@@ -73,6 +74,7 @@ class ListenerTls:
     ) -> None:
         if crl and not authority:
             raise ConfigError("crl", crl, "needs an authority; without one, nobody is asked for a certificate")
+        authority, certificate, key, crl = map(anchored, (authority, certificate, key, crl))
         self.certificate = certificate
         self.key = key
         self.authority = authority

@@ -15,7 +15,7 @@ from zope.interface import implementer
 from ...errors import ConfigError, LogCompacted, StorageFailed
 from ...raft import Entry, LogId, LogWrite, RecoveredState, RunId
 from .._executor import IExecutor, ThreadExecutor
-from .._files import DiskSpace, IFileSystem, RealFileSystem
+from .._files import DiskSpace, IFileSystem, RealFileSystem, directory_on
 from .._interfaces import Identity, ILogStore
 from ._writer import LogWriter
 from .record import SECTOR, Purge
@@ -40,7 +40,8 @@ class FileLogStore:
     Writes that arrive during a sync are grouped: they share the next record and its sync. Memory use does not grow with
     the number of entries.
 
-    :param directory: the directory of the log. It is created if it is missing, but its parent must exist.
+    :param directory: the directory of the log. It is created if it is missing, but its parent must exist. A relative
+        path refers to the current directory at this moment.
     :param node_id: the owner of a new log. An existing log belongs to the node in ``identity``.
     :param reactor: provides ``IReactorTime``, and threads unless ``executor`` is given. Without a reactor, the store
         does not detect idle time, and writes an empty record only in ``close``.
@@ -88,7 +89,8 @@ class FileLogStore:
         files = RealFileSystem(self._waits)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
-        self._directory = os.fspath(directory).rstrip("/") or "/"
+        self._given = os.fspath(directory)
+        self._directory = directory_on(file_system or files, directory)
         self.location = os.path.abspath(self._directory)
         self._reactor = reactor
         self._idle_seconds = idle_seconds
@@ -136,7 +138,14 @@ class FileLogStore:
         self._opened = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
-        return self._run(self._writer.open_for_node).addCallback(self._found)
+        return self._run(self._open).addCallback(self._found)
+
+    def _open(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
+        # twistd --rundir changes the directory between the constructor and this call, and 0.6.0 has used the later one.
+        if (later := os.path.abspath(self._given)) != self.location and os.path.isdir(Layout(later).wal):
+            rule = f"was {self.location} when the store was created, but {later} has a log; give an absolute path"
+            raise ConfigError("directory", self._given, rule)
+        return self._writer.open_for_node()
 
     def _found(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
         self._recovered = True

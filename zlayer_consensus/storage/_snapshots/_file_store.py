@@ -10,7 +10,7 @@ from zope.interface import implementer
 
 from ...errors import ConfigError
 from .._executor import IExecutor, ThreadExecutor
-from .._files import IFileSystem, RealFileSystem
+from .._files import IFileSystem, RealFileSystem, directory_on
 from .._function_machine import machine_from
 from .._interfaces import IStateMachineStore
 from ._store import SnapshotStore
@@ -39,7 +39,7 @@ class FileStateMachine(SnapshotStore):
     store is opened and closed. If ``file_system`` is given, it gets a temporary directory instead.
 
     :param directory: the directory. It is created if it is missing, but its parent must exist. It can be the same as
-        the log's directory.
+        the log's directory. A relative path refers to the current directory at this moment.
     :param machine: an object that provides :class:`IStateMachine`; with ``apply``, the initial state.
     :param apply: the function for an initial state. The two are the first arguments of :class:`FunctionStateMachine`;
         to use its other arguments, create the machine yourself.
@@ -75,8 +75,8 @@ class FileStateMachine(SnapshotStore):
             raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
-        path = os.fspath(directory).rstrip("/") or "/"
         files = RealFileSystem(lambda: self._state != "closed")
+        path = directory_on(file_system or files, directory)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
         super().__init__(
