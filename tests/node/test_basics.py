@@ -324,6 +324,19 @@ class ServiceTests(SynchronousTestCase):
             with self.assertRaises(ValueError):
                 cluster.make(node_id)
 
+    def test_machine_in_the_place_of_its_store_is_refused_with_the_names_of_the_stores(self) -> None:
+        cluster = NodeCluster(self)
+        machine: Any = cluster.make_machine().machine
+        with self.assertRaisesRegex(TypeError, "MemStateMachine.*FileStateMachine.*not a FunctionStateMachine"):
+            ConsensusNode(
+                node_id=9,
+                peer_address="node9:7000",
+                log_store=MemLogStore(9),
+                state_machine=machine,
+                network=cluster.network.endpoint("node9:7000"),
+                clock=Clock(),
+            )
+
 
 class WallClockTests(NodeTestCase):
     def test_wall_clock_jump_causes_no_election_and_no_jump_in_elapsed_time(self) -> None:

@@ -28,7 +28,7 @@ from .._encoding.raft_types import Request, Response, State
 from .._http import LimitedSite
 from ..errors import ConsensusError, DomainError, MainFailed, NodeStopped, StorageFailed
 from ..network import HttpNetwork, ITransport
-from ..node import Application, ConsensusNode, InitialMember, as_application
+from ..node import Application, ConsensusNode, InitialMember, as_application, as_members
 from ..raft import ConsensusConfig
 from ..storage import (
     FileLogStore,
@@ -168,14 +168,12 @@ def node_service(
     :raises ConfigError: if a setting is wrong. Its text names the setting.
     :raises StorageError: if the data directory belongs to another node, or its identity cannot be read.
     """
-    if isinstance(members, Mapping):
-        members = [InitialMember(*each) for each in members.items()]
     replacements = Replacements.of(log_store, state_machine, transport)
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup}
     configure = partial(
         config_from_arguments,
         node_id,
-        members,
+        as_members(members),
         directory,
         config,
         join,

@@ -7,6 +7,7 @@ from ._application._application import as_application as as_application
 from ._execution._proposal import ProposeOptions as ProposeOptions
 from ._base._context import ChunkSizes as ChunkSizes
 from ._health._status import members_of as members_of
+from ._application._initial_members import as_members as as_members
 from ._application._initial_members import decode_members as decode_members
 from ._application._initial_members import encode_members as encode_members
 from ._application._initial_members import InitialMember as InitialMember

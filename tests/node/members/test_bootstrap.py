@@ -37,6 +37,19 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.leader()
         self.assertEqual((node.voter_ids, len(node.cluster_id)), ({1}, 16))
 
+    def test_members_can_be_a_mapping_from_ids_to_addresses(self) -> None:
+        nodes = [self.cluster.make(node_id) for node_id in (1, 2)]
+        addresses = {node.node_id: node.peer_address for node in nodes}
+        for each in [node.bootstrap(addresses) for node in nodes]:
+            self.cluster.result(each)
+        self.assertEqual(self.cluster.leader().voter_ids, {1, 2})
+
+    def test_members_of_another_type_are_refused(self) -> None:
+        node = self.cluster.make(1)
+        wrong: list[Any] = [[node.peer_address], [(1, node.peer_address)], node.peer_address]
+        for members in wrong:
+            self.assertIn("InitialMember", str(self.cluster.error(node.bootstrap(members), TypeError)))
+
     def test_node_without_cluster_starts_no_election(self) -> None:
         node = self.cluster.make(1)
         self.cluster.run(10.0)

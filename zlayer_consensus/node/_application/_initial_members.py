@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from hashlib import sha256
 
@@ -34,6 +34,14 @@ class InitialMember:
     def __post_init__(self) -> None:
         if not self.name:
             object.__setattr__(self, "name", default_name(self.node_id))
+
+
+def as_members(members: Iterable[InitialMember] | Mapping[int, str]) -> list[InitialMember]:
+    """Return the members that a program has given, which may be a mapping from ids to peer addresses."""
+    found = [InitialMember(*each) for each in members.items()] if isinstance(members, Mapping) else list(members)
+    if not all(isinstance(each, InitialMember) for each in found):
+        raise TypeError(f"members must be a list of InitialMember, or map ids to peer addresses, not {members!r}")
+    return found
 
 
 def encode_members(cluster_name: str, members: Iterable[InitialMember]) -> bytes:

@@ -11,7 +11,7 @@ find it there, as they find any cluster. So no permission is left over that coul
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -34,7 +34,14 @@ from ...network import IdentifyReply
 from ...raft import NO_LOG, AddLearner, Member, Membership, RaftCore, default_name, schema_id
 from ...storage import ILogStore
 from .._application._declaration import Declaration
-from .._application._initial_members import BY_COMMAND, InitialMember, cluster_id_of, decode_members, encode_members
+from .._application._initial_members import (
+    BY_COMMAND,
+    InitialMember,
+    as_members,
+    cluster_id_of,
+    decode_members,
+    encode_members,
+)
 from .._base._context import NodeContext, Part
 from .._base._local_member import Outside
 from .._base._log_limit import LogLimit
@@ -120,12 +127,12 @@ class Bootstrap(Part):
         _ = self._log_store.adopt(mine).addCallbacks(adopted, failed).chainDeferred(done)
         return done
 
-    async def bootstrap(self, members: Sequence[InitialMember] | None, existing: bool) -> None:
+    async def bootstrap(self, members: Sequence[InitialMember] | Mapping[int, str] | None, existing: bool) -> None:
         """See :meth:`ConsensusNode.bootstrap <zlayer_consensus.node.ConsensusNode.bootstrap>`."""
         self._lifecycle.check_running()
-        hints = list(members or ())
+        hints = as_members(members or ())
         alone = InitialMember(self._me.node_id, self._me.address, self._me.client_address, self._me.name)
-        chosen = [alone] if members is None else list(members)
+        chosen = [alone] if members is None else list(hints)
         if existing:
             self._book.take_hints(hints)
             await self._wait_for_cluster(chosen)
