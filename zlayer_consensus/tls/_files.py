@@ -52,6 +52,7 @@ def _read(field: str, path: str) -> tuple[bytes, int]:
     shown = _HIDDEN if field == "key" else path  # what names nothing may be the key itself, in any encoding
     if names_variable(path):
         if (content := read_variable(path)) is None:
+            shown = _HIDDEN if "token" in field else shown  # the token itself may be in the place of the name
             raise ConfigError(field, shown, "names an environment variable that is not set")
         return content, 0o600
     try:

@@ -207,7 +207,7 @@ class TokenFileTests(AuthenticationCase):
         self.assertEqual(sum("neither sends nor accepts" in line for line in self.lines), 3)
 
     def test_unusable_file_is_refused_at_once_and_no_token_is_shown(self) -> None:
-        for file in (OLD, self.token_file("empty"), self.token_file("three", OLD, NEW, OLD), "env:NO_SUCH_VARIABLE"):
+        for file in (OLD, self.token_file("empty"), self.token_file("three", OLD, NEW, OLD), f"env:{OLD}"):
             for make in (self.site, lambda **options: HttpNetwork(reactor, **options)):
                 error = self.assertRaises(ConfigError, make, token_file=file)
                 self.assertEqual(error.field, "token_file")
