@@ -1,4 +1,4 @@
-"""A node in a ``.tac`` file whose port is taken fails like any other service."""
+"""A node in a ``.tac`` file whose port is taken fails like any other service. Later failures are logged."""
 
 from __future__ import annotations
 
@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.kits.system import TWISTD, child_environment, wait_for
+from tests.kits.real_nodes.served_node import served
+from tests.kits.system import TWISTD, child_environment, free_ports, wait_for
+from zlayer_consensus import blocking, kv
 from zlayer_consensus.errors import ExitCode
 
 pytestmark = pytest.mark.slow
@@ -40,3 +42,13 @@ def test_twistd_fails_and_names_the_port(tmp_path: Path, options: str, exit_on_f
         wait_for("twistd to remove its pid file", lambda: not (tmp_path / "twistd.pid").exists())
     assert not (tmp_path / "twistd.pid").exists()
     assert not (tmp_path / "data").exists()
+
+
+def test_daemon_logs_that_its_data_is_damaged_after_twistd_has_returned(tmp_path: Path) -> None:
+    with served(kv.APPLICATION, tmp_path / "data") as address, blocking.KeyValueClient([address], timeout=60) as client:
+        client.put("a", "b")
+    segment = min((tmp_path / "data" / "wal").iterdir())
+    segment.write_bytes(b"damaged" * 1000)
+    (tmp_path / "shop.tac").write_text(TAC.format(free_ports(1)[0], True))
+    subprocess.run([*TWISTD, "-y", "shop.tac"], cwd=tmp_path, env=child_environment(), timeout=60, check=True)
+    wait_for("the reason in the log", lambda: segment.name in (tmp_path / "twistd.log").read_text())

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.error import ConnectionAborted
 from twisted.internet.interfaces import IPushProducer, IReactorTime
 from twisted.python.failure import Failure
 from twisted.web.resource import Resource
@@ -23,6 +24,15 @@ STREAM_HEADERS: Final = {
     b"X-Accel-Buffering": b"no",  # nginx would buffer the stream
     **NO_STORE,
 }
+
+
+def abort_request(request: Any) -> None:
+    """Abort the connection of an unfinished twisted.web request; over HTTP/2, in a program's own site, its stream."""
+    if request.channel.transport is not None:
+        request.channel.transport.abortConnection()
+    else:
+        request.channel.abortConnection()
+        request.connectionLost(Failure(ConnectionAborted()))  # Twisted does that only if the client has aborted it
 
 
 @implementer(IPushProducer)
@@ -174,4 +184,4 @@ class Stream(Resource):
             return
         if not result.check(CancelledError):
             self._on_abort(result.value)
-        request.channel.transport.abortConnection()
+        abort_request(request)

@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final, TypeGuard
 
+from twisted.application import internet
 from twisted.application.service import IService, MultiService, Service
-from twisted.internet.defer import Deferred, gatherResults, maybeDeferred
+from twisted.internet.defer import Deferred, gatherResults, maybeDeferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from ..errors import ConsensusError, MainFailed
 
+_LISTENERS: Final = internet.StreamServerEndpointService, internet.TCPServer, internet.SSLServer, internet.UNIXServer
+"""The services that bind a port before their start."""
+
 _log = Logger("zlayer_consensus.daemon")
 
 
 class Dependents(MultiService):
-    """A ``MultiService`` that stops only the children which have started. Their methods may be asynchronous.
+    """A ``MultiService`` that stops only the children whose start has succeeded. Their methods may be asynchronous.
 
     :param on_failure: called with a :exc:`~zlayer_consensus.errors.MainFailed` if the start of a child fails.
     """
@@ -24,8 +29,9 @@ class Dependents(MultiService):
     def __init__(self, on_failure: Callable[[Failure], object]) -> None:
         super().__init__()
         self._on_failure = on_failure
-        self._started: list[IService] = []
-        """A child's ``running`` cannot be trusted, because many never call the methods of their base class."""
+        self._starts: dict[int, Deferred[bool]] = {}
+        """By the ``id`` of a child, whether it has started. Its ``running`` cannot be trusted, because many never call
+        the methods of their base class."""
         self._has_failed = False
 
     def addService(self, service: IService) -> None:
@@ -41,28 +47,52 @@ class Dependents(MultiService):
 
     def startService(self) -> None:
         """Start the children in the order in which they were added, without waiting, until one fails."""
-        Service.startService(self)
-        for child in list(self):
-            if child.parent is self and not self._has_failed:  # an earlier one may have removed it
+        self._start_group(self)
+
+    def _start_group(self, group: MultiService) -> None:
+        Service.startService(group)
+        for child in list(group):
+            if child in group.services:  # an earlier one may have removed it
                 self._start(child)
 
     def _start(self, child: IService) -> None:
-        def failed(failure: Failure) -> None:
-            self._started.remove(child)
+        def failed(failure: Failure) -> bool:
             if self.running:  # otherwise it has failed because the node stops
                 self._has_failed = True
                 _log.failure("The dependent service {name} has failed to start", failure, name=_name_of(child))
                 problem = f"{type(failure.value).__name__}: {failure.value}"
                 self._on_failure(Failure(MainFailed(problem, f"the service {_name_of(child)}")))
+            return False
 
-        self._started.append(child)
-        _ = maybeDeferred(child.startService).addErrback(failed)
+        if _is_plain_group(child):
+            self._start_group(child)
+        elif self._has_failed:
+            self._starts[id(child)] = succeed(False)
+        else:
+            self._starts[id(child)] = maybeDeferred(child.startService).addCallbacks(lambda _: True, failed)
 
     def stopService(self) -> Deferred[Any]:
         """Stop the children, the last one first; fires when all have stopped, and never fails."""
-        Service.stopService(self)
-        started = [each for each in reversed(list(self)) if each in self._started]
-        return gatherResults([maybeDeferred(each.stopService).addErrback(_failed_to_stop, each) for each in started])
+        return self._stop_group(self)
+
+    def _stop_group(self, group: MultiService) -> Deferred[Any]:
+        was_running = bool(group.running)
+        Service.stopService(group)
+        return gatherResults([Deferred.fromCoroutine(self._stop(each, was_running)) for each in list(group)[::-1]])
+
+    async def _stop(self, child: IService, was_running: bool) -> None:
+        if _is_plain_group(child):
+            await self._stop_group(child)
+        elif await self._starts.pop(id(child), succeed(was_running)):  # a running group starts a new child by itself
+            await maybeDeferred(child.stopService).addErrback(_failed_to_stop, child)
+        elif isinstance(child, _LISTENERS):
+            with suppress(Exception):  # it has not even bound its port
+                await maybeDeferred(child.stopService)
+
+
+def _is_plain_group(child: IService) -> TypeGuard[MultiService]:
+    """Return whether a child only passes its start and stop on. It would never run a start that is a coroutine."""
+    return all(getattr(type(child), name) is getattr(MultiService, name) for name in ("startService", "stopService"))
 
 
 def _failed_to_stop(failure: Failure, child: IService) -> None:

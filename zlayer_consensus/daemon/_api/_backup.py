@@ -11,7 +11,7 @@ from twisted.web.iweb import IRequest
 
 from ..._access.admission import RequestKind
 from ..._access.rights import Right
-from ..._http import READ_OPTIONS, Options, Outflow, Policy, to_json
+from ..._http import READ_OPTIONS, Options, Outflow, Policy, abort_request, to_json
 from ...errors import Overloaded
 from ...node import BackupReader, ConsensusNode
 from ._progress import with_progress
@@ -68,7 +68,7 @@ class BackupApi:
             # The response has started, so an incomplete body is the only way to signal the error.
             _log.error("a backup was aborted, and the client has an incomplete file: {error}", error=error)
             gone = request.notifyFinish().addErrback(lambda _: None)
-            request.channel.transport.abortConnection()
+            abort_request(request)
             await gone
         finally:
             outflow.close()

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 
 from ..._access.admission import abort_all
-from ..._http import BROWSER_HEADERS, reply
+from ..._http import BROWSER_HEADERS, abort_request, reply
 from ...errors import NodeStopped
 from ._web._errors import ErrorResponses
 
@@ -59,4 +59,4 @@ class MountedResource(Resource):
 
     def _abort(self, request: Any) -> None:
         if request in self._unfinished:
-            request.transport.abortConnection()
+            abort_request(request)

@@ -19,7 +19,7 @@ from twisted.python.failure import Failure
 from twisted.web.iweb import IRequest
 
 from ...._access.rights import NOBODY, Right
-from ...._http import HEALTH, STATUS, Options, Outflow, reply_json, to_json
+from ...._http import HEALTH, STATUS, Options, Outflow, abort_request, reply_json, to_json
 from ....errors import IncarnationMismatch, Overloaded
 from ....network import Event
 from ....node import ConsensusNode
@@ -241,7 +241,7 @@ class _Watcher(Outflow):
         """Skip a state because the client has not read the last one. Disconnect it if this persists."""
         self._skipped += 1
         if self._skipped == _MAX_SKIPPED:
-            self._request.channel.transport.abortConnection()
+            abort_request(self._request)
 
 
 def _message(event: str, data: Any) -> bytes:

@@ -20,7 +20,7 @@ from twisted.web.resource import Resource
 from ...._access.admission import RefusalLog, RequestKind, abort_all
 from ...._access.rights import NOBODY, Principal, Right
 from ...._config.clients import Clients
-from ...._http import ApiError, Head, HttpRequest, Policy, Response, bad
+from ...._http import ApiError, Head, HttpRequest, Policy, Response, abort_request, bad
 from ....errors import WrongCluster
 from ....node import ConsensusNode
 from ._browsers import BrowserRules
@@ -85,7 +85,7 @@ class Gate:
     def follow(self, request: Any, admitted: HttpRequest) -> None:
         """Abort a twisted.web request if its token is revoked before it ends, as a stream or a backup may take long."""
         if self._clients and admitted.principal is not NOBODY:
-            unfollow = self.follow_call(request, admitted, lambda: request.channel.transport.abortConnection())
+            unfollow = self.follow_call(request, admitted, partial(abort_request, request))
             _ = request.notifyFinish().addBoth(lambda _: unfollow())
 
     def follow_call(self, call: object, admitted: HttpRequest, abort: Callable[[], object]) -> Callable[[], object]:
