@@ -162,6 +162,16 @@ class FailOverTests(ClientTestCase):
         self.result(self.client.get(b"a"))
         self.assertEqual(self.addresses()[-1], TWO)
 
+    def test_unknown_outcome_does_not_say_that_the_command_has_done_nothing(self) -> None:
+        self.result(self.client.put(b"a", b"1"))
+        self.node.failure = OutcomeUnknown("the leader stepped down")
+        writing = self.client.put(b"a", b"2")
+        self.cluster.flush()
+        self.node.failure = self.node.leader_id = None
+        text = str(self.error(OutcomeUnknown, writing, 11))
+        self.assertIn("a repetition ended with: no leader is known", text)
+        self.assertNotIn("nothing", text)
+
     def test_error_after_timeout_gives_the_cause_and_whether_the_write_may_have_happened(self) -> None:
         self.node.leader_id = None
         self.error(NotLeader, self.client.put(b"a", b"1"), 10)

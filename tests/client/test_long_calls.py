@@ -106,6 +106,12 @@ class SlowSnapshotTests(ClientTestCase):
         self.wait(5)
         self.assert_backup_arrives(backup)
 
+    def test_timeout_that_ends_before_the_first_progress_does_not_blame_the_member(self) -> None:
+        self.patch(self.node, "snapshot", Deferred)
+        self.steps.stop()
+        for call in (lambda: self.client.backup(self.fail, timeout=1), lambda: self.client.snapshot(timeout=1)):
+            self.assertIn("snapshot did not finish within 1 s", str(self.error(DeadlineExceeded, call(), 2)))
+
     def test_calls_fail_after_the_usual_timeout_if_no_member_responds(self) -> None:
         self.cluster.silent = {ONE}
         client = self.client.at(ONE)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import runpy
 import warnings
 from collections.abc import Callable
@@ -9,6 +10,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import Any, assert_type
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
@@ -353,3 +355,11 @@ class NewStateWarningTests(SynchronousTestCase):
         self.assertEqual(self.warnings({}, toggle, "", "a", ""), [])
         self.assertEqual(self.warnings({"a": True}, toggle, ""), [])
         self.assertEqual(self.warnings({}, lambda state, _: dict(state), 1), [])
+
+
+def test_long_results_that_differ_at_their_end_are_shown_there() -> None:
+    numbers = itertools.count()
+    application: Any = function_application({}, lambda _state, _command: f"{'x' * 500} number {next(numbers)}")
+    with pytest.raises(AssertionError, match=r"number 0.* at node \d, but .*number 1"), Cluster(application) as cluster:
+        cluster.propose("count")
+        cluster.advance(1)

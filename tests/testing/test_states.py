@@ -330,3 +330,10 @@ class DifferenceTests(SynchronousTestCase):
             ({1: 0, 2: 0}, {2: 0, 1: 0}, ("the order of the keys of state", "[1, 2]", "[2, 1]")),
         ):
             self.assertEqual(difference(one, other), expected)
+
+    def test_long_values_are_shown_where_they_differ(self) -> None:
+        for before, after in ((0, 500), (160, 500), (500, 0), (500, 500)):
+            one, other = (["x" * before + each + "x" * after] for each in "ab")
+            found: Any = difference(one, other)
+            self.assertEqual(["ax" in text or "xa" in text for text in found[1:]], [True, False], found)
+            self.assertLess(len(found[1]), 200)

@@ -24,11 +24,11 @@ def difference(one: Any, other: Any, path: str = "state") -> tuple[str, str, str
             if found := difference(mine[key], theirs[key], place):
                 return found
         if list(mine) != list(theirs):
-            return f"the order of the keys of {path}", short(list(mine)), short(list(theirs))
+            return f"the order of the keys of {path}", *contrast(repr(list(mine)), repr(list(theirs)))
         # Comparing the repr distinguishes 0.0 from -0.0, and treats NaN as equal to itself.
         if mine or (one == other if isinstance(one, set | frozenset) else repr(one) == repr(other)):
             return None
-    return path, short(one), short(other)
+    return path, *contrast(repr(one), repr(other))
 
 
 def _item(items: dict[Any, Any], key: Any) -> str:
@@ -37,5 +37,15 @@ def _item(items: dict[Any, Any], key: Any) -> str:
 
 def short(value: Any) -> str:
     """Return a value as text for a message."""
-    text = repr(value)
-    return text if len(text) <= 200 else f"{text[:150]}… ({len(text)} characters)"
+    return _excerpt(repr(value), 0)
+
+
+def contrast(one: str, other: str) -> tuple[str, str]:
+    """Return two texts for a message. Long ones are cut so that their first difference remains."""
+    differences = (at for at, (mine, theirs) in enumerate(zip(one, other, strict=False)) if mine != theirs)
+    start = max(0, next(differences, min(len(one), len(other))) - 75)
+    return _excerpt(one, start), _excerpt(other, start)
+
+
+def _excerpt(text: str, start: int) -> str:
+    return text if len(text) <= 200 else f"{'…' * bool(start)}{text[start : start + 150]}… ({len(text)} characters)"

@@ -16,7 +16,7 @@ from .._encoding.typed import Capture
 from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired
 from ..storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateTimers
-from ._difference import difference
+from ._difference import contrast, difference
 from ._node_internals import NodeInternals
 
 _CHECKED: Final = 20
@@ -94,7 +94,8 @@ class ReplicaCheck:
                 self.failure = self.failure or f"{what} has changed a frozen instance by force. {_FROZEN_RULE}"
 
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
-        error, shown = change.error, repr(change.error or change.result)[:200]
+        error = change.error
+        shown = repr((error, error.reason, error.details) if isinstance(error, DomainError) else change.result)
         outcome = (
             parts_of(error)[0]
             if isinstance(error, DomainError)
@@ -102,6 +103,7 @@ class ReplicaCheck:
         )
         first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
         if outcome != first:
+            first_shown, shown = contrast(first_shown, shown)
             found = f"{first_shown} at node {first_id}, but {shown} at node {node_id}"
             self.failure = self.failure or f"the result of {change.command!r} is {found}. {_RULE}"
 

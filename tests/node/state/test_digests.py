@@ -111,6 +111,12 @@ class DescribeDifferenceTests(SynchronousTestCase):
         expected = "node 1 differs from node 3 after entry 64 (digests: 61 at node 1, 78 at node 3)"
         self.assertEqual(describe_difference(1, reports), expected)
 
+    def test_members_that_differ_from_each_other_are_not_described_as_one_side(self) -> None:
+        reports = {node_id: report((64, digest)) for node_id, digest in enumerate((b"a", b"b", b"b", b"c"), 1)}
+        self.assertIn("node 2 and node 3 have 3 different digests after entry 64", describe_difference(1, reports))
+        del reports[4]
+        self.assertIn("node 1 differs from node 2 and node 3 after entry 64", describe_difference(1, reports))
+
     def test_followers_are_compared_when_the_leader_has_no_digest(self) -> None:
         reports = {1: report(), 2: report((64, b"a")), 3: report((64, FAILED))}
         self.assertIn("61 at node 2, none at node 3", describe_difference(1, reports))
@@ -230,7 +236,7 @@ class ComparisonTests(DigestCase):
         self.compare()
         self.compare()
         digest: Any = self.leader.metrics().digest
-        self.assertIn("node-1 differs from node-2 and node-3", digest.alarm)
+        self.assertIn("node-1 and node-2 and node-3 have 3 different digests", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1, self.critical_lines)
         self.assertIn("version does not rise", self.critical_lines[0])
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)

@@ -97,6 +97,8 @@ def describe_difference(
             most = [name for _, who in ordered[1:] for name in who]
             where = explain(one, other) if explain and kind == reports[leader_id].kind else ""
             text = f"{' and '.join(few)} differ{'s' * (len(few) == 1)} from {' and '.join(most)} after entry {index}"
+            if len(groups) > 2:
+                text = f"{' and '.join(few + most)} have {len(groups)} different digests after entry {index}"
             shown = ", ".join(f"{digest[:8].hex() or 'none'} at {' and '.join(who)}" for digest, who in ordered)
             return f"{text}{where and ', in '}{where} (digests: {shown})"
     return ""

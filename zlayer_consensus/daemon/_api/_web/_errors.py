@@ -155,7 +155,7 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
     # The address comes from the configuration, never from another node's message.
     leader = None if node is None else node.serving.leader_member()
     if leader is None:
-        message = "no leader is known at the moment; this request has done nothing"
+        message = "no leader is known at the moment, so the request was refused"
         return ApiError(503, "no_leader", message, {b"retry-after": b"1"}, leader_id=None, leader_client_address="")
     address = leader.client_address
     attributes = {"leader_id": leader.node_id, "leader_client_address": address}

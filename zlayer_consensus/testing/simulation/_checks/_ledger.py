@@ -27,7 +27,7 @@ from ....storage import (
     MemStateMachine,
 )
 from ..._contracts._state_machine import restore_snapshot, result_now
-from ..._difference import difference, short
+from ..._difference import contrast, difference, short
 from ..._in_place import RULE, InPlaceCheck
 from .._plans._actions import Action, Propose, ask
 from .._plans._scenario import Scenario, Version
@@ -214,7 +214,7 @@ class Ledger:
         except ConversionError as error:
             raise self._unsaved(source, known.raw, known.context, error) from error
         if outcome != known.outcome:
-            found = "the result", self.show_outcome(outcome), self.show_outcome(known.outcome)
+            found = "the result", *contrast(self.show_outcome(outcome, repr), self.show_outcome(known.outcome, repr))
         elif summary.state_differs(known.summary):
             digests = "the state's digest", summary.digest.hex(), known.summary.digest.hex()
             found = self._difference(machine, known.state) or digests
@@ -300,13 +300,10 @@ class Ledger:
             return "a timer or a new version" if self._versions else "a timer"
         return short(self._types.decode_request(raw))
 
-    def show_outcome(self, outcome: bytes) -> str:
+    def show_outcome(self, outcome: bytes, show: Callable[[Any], str] = short) -> str:
         """Return a result as text."""
-        return (
-            short((outcome.codec if isinstance(outcome, _Result) else _REFUSAL).decode(outcome[1:]))
-            if outcome
-            else "none"
-        )
+        codec = outcome.codec if isinstance(outcome, _Result) else _REFUSAL
+        return show(codec.decode(outcome[1:])) if outcome else "none"
 
     # The clients
 
@@ -467,7 +464,8 @@ class Ledger:
     def _compare_read(self, machine: IStateMachine, index: int, read: Any, result: Any) -> None:
         expected = _seen(read, machine)
         if differ(expected, result) and not self._is_read_of_old_version(machine, index, read, result):
-            text = f"a read after entry {index} returned {short(result)}, but the state was {short(expected)}"
+            returned, state = contrast(repr(result), repr(expected))
+            text = f"a read after entry {index} returned {returned}, but the state was {state}"
             raise self._checker.violated("reads", text)
 
     def _is_read_of_old_version(self, machine: IStateMachine, index: int, read: Any, result: Any) -> bool:
@@ -506,11 +504,9 @@ class Ledger:
             self._compare_restored(expected, self._read(other), "from the restored machine")
             after = self._apply(new, other, raw, context)
             if after != outcome:
-                text = (
-                    f"{self.show(raw)} has the result {self.show_outcome(outcome)}, but {self.show_outcome(after)} "
-                    "in a machine that was restored from an earlier snapshot"
-                )
-                raise self._checker.violated("snapshot", text)
+                first, later = contrast(self.show_outcome(outcome, repr), self.show_outcome(after, repr))
+                text = f"{self.show(raw)} has the result {first}, but {later} in a machine that was restored"
+                raise self._checker.violated("snapshot", f"{text} from an earlier snapshot")
         self._compare_restored(self._read(machine), self._read(other), "from the restored machine")
         self._restore_over(machine, taken, steps)
 
@@ -549,7 +545,8 @@ class Ledger:
 
     def _compare_restored(self, expected: Any, found: Any, where: str) -> None:
         if differ(expected, found):
-            text = f"{short(expected)} is read before a snapshot, but {short(found)} {where}"
+            before, after = contrast(repr(expected), repr(found))
+            text = f"{before} is read before a snapshot, but {after} {where}"
             raise self._checker.violated("snapshot", text)
 
 
