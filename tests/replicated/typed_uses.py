@@ -101,7 +101,7 @@ async def lead(node: zc.ConsensusNode[Seats], leadership: zc.Leadership[Seats]) 
 
 
 def check(name: str, command: zc.Command[Any, Seats]) -> None:
-    assert_type(command.name, str)
+    assert_type(command.name, Any)
 
 
 async def call_with_await(reactor: Any) -> None:

@@ -1,0 +1,252 @@
+"""A state machine's commands have their own types of result, and its refusals keep their classes."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, make_dataclass
+from enum import Enum
+from io import BytesIO
+from typing import Annotated, Any, Generic, TypeVar, assert_type
+
+import pytest
+import treq
+from treq.client import HTTPClient
+from twisted.internet.task import Cooperator
+from twisted.web.client import FileBodyProducer
+
+import zlayer_consensus as zc
+from zlayer_consensus.errors import ResultUnavailable
+from zlayer_consensus.testing import Cluster
+
+T = TypeVar("T")
+
+
+class Stage(Enum):
+    LIVE = "live"
+
+
+@dataclass(frozen=True)
+class Receipt:
+    number: int
+    stage: Stage = Stage.LIVE
+
+
+@dataclass(frozen=True)
+class Deploy(zc.Command[Receipt]):
+    name: int
+    arguments: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Count(zc.Command[int]):
+    """Returns its value, whatever the type of that is."""
+
+    value: Any
+
+
+@dataclass(frozen=True)
+class Check(zc.Query[None]):
+    pass
+
+
+@dataclass
+class NoCapacity(zc.DomainError):
+    free: int
+
+
+def apply(state: dict[str, int], command: Any) -> Any:
+    if not isinstance(command, Deploy):
+        return command.value
+    if command.name < 0:
+        raise NoCapacity(free=2)
+    return Receipt(command.name)
+
+
+def check(state: dict[str, int], query: Check) -> None:
+    raise NoCapacity(free=3)
+
+
+def application(request: Any, response: Any = Any, function: Any = apply) -> zc.Application[Any, Any, Any]:
+    types = zc.declare_raft_types(request, response, client_commands=request, client_queries=Check)
+    return zc.Application(lambda: zc.FunctionStateMachine({}, function), name="fleet", types=types, query=check)
+
+
+def echo(result: Any = None) -> Any:
+    """Return a command like ``Count``, for a type of result. Without one, it is what 0.6.0 takes each for."""
+    command: Any = zc.Command
+    return make_dataclass("Echo", [("value", Any)], bases=() if result is None else (command[result],), frozen=True)
+
+
+def routes(cluster: Cluster[Any, Any, Any], maker: Any = None) -> Iterator[Callable[[Any], Any]]:
+    """Yield each way to propose: at each node without a session, in the node's and in its own; and at a client."""
+    for node in map(cluster.node, (1, 2, 3)):
+        session: Any = {"session": cluster.wait(node.register_session()), "sequence": 1}
+        for options in ({"retry": False}, {}, session, session):
+            yield lambda command, node=node, options=options: cluster.wait(node.propose(command, **options))  # type: ignore[misc]
+    yield cluster.client(maker).propose
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster[Any, Any, Any]]:
+    with Cluster(application(Deploy | Count)) as cluster:
+        yield cluster
+
+
+def test_result_has_the_type_of_its_command_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
+    assert [propose(Deploy(7)) for propose in routes(cluster)] == [Receipt(7)] * 13
+
+
+def test_type_checkers_know_the_result_of_a_command() -> None:
+    types = zc.declare_raft_types(Deploy | Count)
+    with Cluster(zc.Application(lambda: zc.FunctionStateMachine({}, apply), types=types)) as cluster:
+        assert assert_type(cluster.propose(Deploy(7)), Receipt) == Receipt(7)
+        assert assert_type(cluster.propose(Count(7)), int) == 7
+
+
+def test_route_for_json_returns_the_result_of_the_command(cluster: Cluster[Any, Any, Any]) -> None:
+    client: Any = HTTPClient(cluster._client_arguments(None)[0].agent())
+    cooperator = Cooperator(scheduler=lambda work: cluster.clock.callLater(0, work))
+
+    def call(name: str, /, **arguments: object) -> object:
+        body = FileBodyProducer(BytesIO(json.dumps(arguments).encode()), cooperator)
+        posting = client.post(
+            f"http://node1:8000/v1/calls/{name}", data=body, headers={"content-type": "application/json"}
+        )
+        return cluster.wait(posting.addCallback(treq.json_content))["result"]
+
+    assert call("Deploy", name=7) == {"Receipt": {"number": 7, "stage": "live"}}
+    with pytest.warns(DeprecationWarning, match="the result of Count"):
+        assert call("Count", value=["a"]) == ["a"]
+
+
+def test_result_that_fits_only_response_arrives_with_a_warning_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
+    for propose in routes(cluster):
+        with pytest.warns(DeprecationWarning, match="the result of Count does not fit .* expected int, got str"):
+            assert propose(Count("seven")) == "seven"
+
+
+def test_warning_that_is_an_error_does_not_change_what_a_session_keeps(cluster: Cluster[Any, Any, Any]) -> None:
+    node = cluster.node()
+    options: Any = {"session": cluster.wait(node.register_session()), "sequence": 1}
+    with warnings.catch_warnings(action="error"), pytest.raises(ResultUnavailable, match="does not fit"):
+        cluster.wait(node.propose(Count("seven"), **options))
+    with warnings.catch_warnings(action="ignore"):
+        assert cluster.wait(node.propose(Count("seven"), **options)) == "seven"
+
+
+def test_result_that_fits_neither_type_is_unavailable() -> None:
+    with Cluster(application(Count, bool), config=zc.ConsensusConfig(digest_interval=0)) as cluster:
+        for propose in routes(cluster):
+            with pytest.raises(ResultUnavailable, match="expected int, got str"):
+                propose(Count("seven"))
+
+
+FITTING: list[Any] = [
+    (Any, int, 7),
+    (Any, bytes, b"\x01"),
+    (bytes, bytes, b"\x01"),
+    (bytes, int, b"\x01"),
+    (bytes | int, bytes, b"\x01"),
+    (Any, tuple[int, str], (1, "a")),
+    (Any, dict[str, set[int]], {"a": {1}}),
+    (Receipt | None, Receipt, Receipt(7)),
+]
+MISFITTING: list[Any] = [(Any, Sequence[int], [1, 2]), (Any, Receipt, {"number": 7}), (int | None, int, None)]
+
+
+@pytest.mark.filterwarnings("ignore:the result of Echo")
+@pytest.mark.parametrize(("response", "result", "value"), FITTING + MISFITTING)
+def test_result_that_fits_response_has_the_same_bytes_with_and_without_its_own_type(
+    response: Any, result: Any, value: Any
+) -> None:
+    old, new = (zc.declare_raft_types(kind, response).response_codec(kind(value)) for kind in (echo(), echo(result)))
+    assert new.encode(value) == old.encode(value)
+    assert repr(new.decode(old.encode(value))) == repr(new.copy(value)) == repr(value)
+
+
+def test_members_and_clients_with_and_without_the_type_work_together_at_one_version() -> None:
+    kinds = [echo(), echo(tuple[int, str])]
+    old, new = map(application, kinds)
+    with Cluster(old) as cluster:
+        for node_id in (1, 2, 3):
+            cluster.restart(node_id, new)
+            for maker, kind in zip((old, new), kinds, strict=True):
+                assert cluster.client(maker).propose(kind((1, "a"))) == (1, "a")
+            for each in (1, 2, 3):
+                assert cluster.at(each).propose(kinds[each <= node_id]((1, "a"))) == (1, "a")
+
+
+def test_bytes_are_a_result_beside_another_response() -> None:
+    kind = echo(bytes)
+    with Cluster(application(kind, int)) as cluster:
+        assert [propose(kind(b"\x01")) for propose in routes(cluster)] == [b"\x01"] * 13
+
+
+@dataclass(frozen=True)
+class Step(zc.Command[T], Generic[T]):
+    value: Any
+
+
+@dataclass(frozen=True)
+class LastStep(Step[Receipt]):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("declared", "kind"), [(LastStep, LastStep), (Step[Receipt], Step), (Annotated[LastStep, "last"] | None, LastStep)]
+)
+def test_type_of_the_result_is_found_through_bases_and_aliases(declared: Any, kind: Any) -> None:
+    types = pickle.loads(pickle.dumps(zc.declare_raft_types(declared)))
+    assert types.response_codec(kind(None)).copy(Receipt(7)) == Receipt(7)
+
+
+def test_type_that_cannot_be_converted_is_ignored_with_a_warning() -> None:
+    kind = echo(object)
+    with pytest.warns(DeprecationWarning, match="the result type of Echo is ignored"):
+        types = zc.declare_raft_types(kind)
+    assert types.response_codec(kind(7)).copy(7) == 7
+
+
+def test_refusal_has_its_class_and_its_fields_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
+    for propose in routes(cluster):
+        with pytest.raises(NoCapacity) as caught:
+            propose(Deploy(-1))
+        assert (caught.value.free, caught.value.reason) == (2, "NoCapacity")
+
+
+def test_refusal_of_a_query_has_its_class(cluster: Cluster[Any, Any, Any]) -> None:
+    for caller in (cluster.at(2), cluster.client()):
+        for call in (caller.query, caller.wait_until):
+            with pytest.raises(NoCapacity):
+                call(Check())
+
+
+def test_refusal_of_a_plain_command_has_its_class() -> None:
+    class NoPlainCommands(zc.DomainError):
+        pass
+
+    def refuse(state: object, command: object) -> None:
+        raise NoPlainCommands("not today")
+
+    plain = zc.Application(lambda: zc.FunctionStateMachine({}, refuse))
+    with Cluster(plain) as cluster, pytest.raises(NoPlainCommands, match="not today"):
+        cluster.propose("deploy")
+
+
+def test_of_two_refusals_with_one_name_only_that_beside_the_commands_is_chosen() -> None:
+    other = type("NoCapacity", (zc.DomainError,), {"__module__": "elsewhere"})
+    error = zc.DomainError(other.__name__)
+    assert type(zc.declare_raft_types(Deploy).own_refusal(error)) is NoCapacity
+    assert zc.declare_raft_types().own_refusal(error) is error
+
+
+def test_caller_without_the_class_gets_the_reason_and_the_fields() -> None:
+    def refuse(state: object, command: object) -> None:
+        raise zc.DomainError("OnlyAtTheMembers", "no", {"free": 2})
+
+    with Cluster(application(Count, function=refuse)) as cluster, pytest.raises(zc.DomainError) as caught:
+        cluster.client().propose(Count(1))
+    assert (type(caught.value), caught.value.details) == (zc.DomainError, {"free": 2})
