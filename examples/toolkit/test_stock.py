@@ -25,7 +25,7 @@ class StockTests(SynchronousTestCase):
         self.assertEqual(self.cluster.wait(restock(self.cluster.node(2), self.cluster.twisted_client())), 3)
 
     def test_page_refuses_to_sell_what_is_not_in_stock(self):
-        treq = StubTreq(pages(self.cluster.node(2)))
+        treq = StubTreq(self.cluster.resource(pages, 2))
         posting = treq.post("http://shop/apple/-1")
         self.cluster.advance(1)
         treq.flush()

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import assert_type
+from typing import Any, assert_type
 
 import pytest
+from klein import Klein
+from treq.testing import StubTreq
+from twisted.web.resource import IResource
 
 from tests.kits.simulated_nodes.classes import Counter
-from zlayer_consensus import errors
+from zlayer_consensus import ConsensusNode, errors
 from zlayer_consensus.testing import Cluster
 
 
@@ -79,3 +82,31 @@ def test_repeated_call_that_times_out_names_its_timeout_and_not_that_of_its_last
     with pytest.raises(errors.DeadlineExceeded) as raised:
         calls.propose(Counter.add(), timeout=10)
     assert raised.value.seconds == pytest.approx(10, abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "code"),
+    [
+        (errors.DomainError("sold_out"), 409, "sold_out"),
+        (errors.DomainError("forbidden"), 403, "forbidden"),
+        (errors.OutcomeUnknown("no result"), 504, "outcome_unknown"),
+    ],
+)
+def test_resource_responds_to_an_error_as_the_daemon_does(
+    cluster: Cluster[Counter], error: Exception, status: int, code: str
+) -> None:
+    def pages(node: ConsensusNode[Counter]) -> IResource:
+        app = Klein()
+
+        @app.route("/items/<name>")
+        async def read(request: object, name: str) -> str:
+            if name == "bad":
+                raise error
+            return f"{name} at {node.node_id}"
+
+        return app.resource()
+
+    treq: Any = StubTreq(cluster.resource(pages, 2))
+    good, bad = (cluster.wait(treq.get(f"http://shop/items/{name}")) for name in ("good", "bad"))
+    assert cluster.wait(good.text()) == "good at 2"
+    assert (bad.code, cluster.wait(bad.json())["code"]) == (status, code)

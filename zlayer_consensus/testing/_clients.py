@@ -70,7 +70,7 @@ class ClientNetwork:
     def _connect(self, address: str, factory: Any) -> Deferred[IProtocol]:
         if (found := self._find(address)) is None:
             return fail(ConnectionRefusedError())
-        site, medium = self._site(*found)
+        site, medium = self.site(*found)
         client = HttpSocket(medium, "client", lambda call: call(), is_server=False)
         server = HttpSocket(medium, address, lambda call: call(), is_server=True)
         client.peer, server.peer = server, client
@@ -79,7 +79,8 @@ class ClientNetwork:
         client.switch_to(factory.buildProtocol(CLIENT))
         return succeed(client.protocol)
 
-    def _site(self, node: ConsensusNode, application: Application) -> tuple[LimitedSite, Medium]:
+    def site(self, node: ConsensusNode, application: Application) -> tuple[LimitedSite, Medium]:
+        """Return the site of a running node, and the medium of its connections."""
         if node not in self._sites:
             medium = Medium(
                 self.clock,

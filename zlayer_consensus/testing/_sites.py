@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 from twisted.internet.address import IPv4Address
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IProtocol, IProtocolFactory, IReactorTime, IStreamClientEndpoint
-from twisted.web.resource import Resource
+from twisted.python.failure import Failure
+from twisted.web.resource import IResource, Resource, getChildForRequest
 from zope.interface import implementer
 
 from .._access.admission import TimeBudget
@@ -32,6 +33,30 @@ def client_site(
     listener = Listener(node, config, Components(site=site), Clients(), (), clock)
     client_resource(make_host(application, node, budget, listener)).serve_at(site)
     return site
+
+
+class WithErrorResponses(Resource):
+    """Serves a resource in any site, such as that of ``StubTreq``, and responds to its exceptions as ``site`` does."""
+
+    isLeaf = True
+
+    def __init__(self, resource: IResource, site: LimitedSite) -> None:
+        super().__init__()
+        self._resource, self._site = resource, site
+
+    def render(self, request: Any) -> Any:
+        """Pass the request on."""
+
+        def failed(reason: Failure) -> Failure:
+            if request.startedWriting:
+                return default(reason)
+            request.write(self._site.render_error(reason.value, None).set_up(request))
+            request.finish()
+            return reason
+
+        default: Callable[[Failure], Failure] = request.processingFailed
+        request.processingFailed = failed
+        return getChildForRequest(self._resource, request).render(request)
 
 
 class HttpSocket(Socket):
