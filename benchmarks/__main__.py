@@ -18,11 +18,13 @@ from functools import partial
 from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer
 
 from ._clients import measure_callers
+from ._codec import measure_codec
 from ._coordination import measure_coordination
 from ._idle import measure_idle
 from ._indexes import measure_indexes
 from ._large_states import measure_large_states
 from ._live_queries import measure_live_queries
+from ._log_store import measure_log_store
 from ._lost_leader import measure_lost_leaders
 from ._machine import describe
 from ._measure import ENCRYPTED, OURS, Row
@@ -91,7 +93,7 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     quick, seconds = options.quick, options.seconds
     match part:
         case "toolkit":
-            yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds)
+            yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds, options.against)
         case "states":
             yield from measure_large_states(home, 20_000 if quick else 1_000_000, options.against)
         case "payments":
@@ -110,6 +112,10 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
         case "coordination":
             watchers, leases = (100, 1000) if quick else (1000, 10_000)
             yield from measure_coordination(home, watchers, leases, options.rounds, seconds)
+        case "log":
+            yield from measure_log_store(home, options.rounds, seconds / 5 if quick else seconds)
+        case "codec":
+            yield from measure_codec(options.rounds)
         case "messages":
             yield from measure_messages()
         case "proposals":

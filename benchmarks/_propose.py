@@ -116,16 +116,17 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
 
 
 def measure_outstanding(
-    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False
+    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False, at_follower: bool = False
 ) -> dict[str, float]:
     """Measure one round, after a warm-up.
 
     :param may_fail: whether the caller reports failed commands. Otherwise they end the benchmark.
     """
     leader = cluster.leader()
-    cluster.propose(leader, outstanding, seconds / 5)
+    node = (leader + at_follower) % cluster.nodes
+    cluster.propose(node, outstanding, seconds / 5)
     meter = Meter(cluster)
-    found = cluster.propose(leader, outstanding, seconds)
+    found = cluster.propose(node, outstanding, seconds)
     if not isinstance(found, dict) or (found.get("failed") and not may_fail):
         raise RuntimeError(f"{type(cluster).__name__} has not proposed: {found}")
     return {**found, **meter.per_request(leader, found["count"])}

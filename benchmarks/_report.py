@@ -61,7 +61,12 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
-    "toolkit": (Column("callers", "callers"), Column("commands, transport", "cluster"), *_LATENCIES),
+    "toolkit": (
+        Column("callers", "callers"),
+        Column("at", "at"),
+        Column("commands, transport", "cluster", 22),
+        *_LATENCIES,
+    ),
     "states": (
         Column("objects", "objects", 9),
         Column("shape", "shape", 19),
@@ -118,6 +123,14 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         *_LATENCIES,
     ),
     "coordination": (Column("load", "load", 38), _CLUSTER, *_LATENCIES, _MEMORY, Column("growth (MB)", "growth_mb")),
+    "log": (Column("writers", "writers"), *_LATENCIES[:3]),
+    "codec": (
+        Column("codec", "cluster", 16),
+        Column("encode (µs)", "encode_us"),
+        Column("decode (µs)", "decode_us"),
+        Column("both (µs)", "both_us"),
+        Column("bytes", "bytes"),
+    ),
     "messages": (
         Column("message", "message", 22),
         Column("bytes", "bytes"),

@@ -13,18 +13,23 @@ from ._propose import Embedded, measure_outstanding
 __all__ = ["measure_toolkit"]
 
 _SETUPS: Final = {"typed, HTTP": ("typed", "http"), "typed, stream": ("typed", "stream"), "bytes, stream": ("raw", "")}
-_CALLERS: Final = (1, 64, 1000)
+_CALLERS: Final = ((1, "leader"), (64, "leader"), (1000, "leader"), (64, "follower"))
 
 
-def measure_toolkit(directory: str, rounds: int, seconds: float) -> Iterator[Row]:
-    """Yield a row for each number of callers in the leader's process, and each setup."""
-    clusters = {}
+def measure_toolkit(directory: str, rounds: int, seconds: float, against: str | None = None) -> Iterator[Row]:
+    """Yield a row for each number of callers, the node in whose process they are, and each setup.
+
+    :param against: another checkout, whose nodes are measured as well.
+    """
+    clusters: dict[str, Embedded] = {}
     with ExitStack() as stack:
-        for number, (name, (application, transport)) in enumerate(_SETUPS.items()):
-            cluster = Embedded(f"{directory}/{number}", application=application, transport=transport)
-            clusters[name] = stack.enter_context(cluster)
-            cluster.leader()  # wait, or the next cluster may pick the same ports
-        for count in _CALLERS:
-            measure = partial(measure_outstanding, outstanding=count, seconds=seconds)
+        for name, (application, transport) in _SETUPS.items():
+            for source in [None, against] if against else [None]:
+                cluster = Embedded(f"{directory}/{len(clusters)}", source, application=application, transport=transport)
+                stack.enter_context(cluster)
+                version = cluster.status(cluster.leader())["version"]  # wait, or the next may pick the same ports
+                clusters[f"{name}, {version}" if source else name] = cluster
+        for count, at in _CALLERS:
+            measure = partial(measure_outstanding, outstanding=count, seconds=seconds, at_follower=at == "follower")
             for row in measure_in_rounds(clusters, rounds, measure):
-                yield {"callers": count, **row}
+                yield {"callers": count, "at": at, **row}
