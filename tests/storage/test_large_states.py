@@ -18,7 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.applications.declared_types import KINDS_AND_VALUES, holder, record
 from tests.kits.storage.snapshots import ignore
 from tests.storage._helpers import describe, restored, states
-from zlayer_consensus._encoding import cbor
+from zlayer_consensus._encoding import cbor, plain
 from zlayer_consensus._encoding.typed import _slices, codec_for
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.storage import ApplyContext, FunctionStateMachine
@@ -182,7 +182,7 @@ class LargeSnapshotTests(SynchronousTestCase):
             return call
 
         with (
-            mock.patch.object(cbor, "dumps", counting(cbor.dumps, lambda _, data: len(data))),
+            mock.patch.object(_slices, "dumps", counting(plain.dumps, lambda _, data: len(data))),
             mock.patch.object(cbor, "loads", counting(cbor.loads, lambda data, _: len(data))),
         ):
             for each in steps:
