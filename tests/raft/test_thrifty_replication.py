@@ -90,10 +90,10 @@ class DeferredAppendTests(TestCase):
 
     def test_leader_defers_fewer_entries_the_larger_they_are(self) -> None:
         """The entries that are deferred for a peer are limited both in number and in total size."""
-        for size, lag in ((1, 63), (20_000, 3), (100_000, 0)):
+        for size, lag in ((1, 255), (20_000, 3), (100_000, 0)):
             with self.subTest(size=size):
                 _, leader = elected_cluster(3)
-                self.assertEqual(write(leader, 100, every=0, size=size)[3], lag)
+                self.assertEqual(write(leader, 300, every=0, size=size)[3], lag)
 
     def test_deferred_entries_are_sent_soon_after_the_last_write(self) -> None:
         cluster, leader = with_node_3_spared()
@@ -110,6 +110,21 @@ class DeferredAppendTests(TestCase):
                 cluster.advance(FALLBACK_DELAY)
                 self.assertIn(b"next", leader.commands)
                 self.assertEqual(write(leader, 30)[3], 0)
+
+    def test_leader_waits_four_round_trips_for_a_stalled_majority_but_25_ms_at_most(self) -> None:
+        for round_trip, wait in ((0.003, 0.012), (0.015, 0.025)):
+            with self.subTest(round_trip=round_trip):
+                cluster, leader = elected_cluster(3)
+                for _ in range(12):
+                    leader.propose(b"a")
+                    cluster.sleep(round_trip)
+                    cluster.settle()
+                cluster[2].hold_disk = True
+                leader.write(b"next")
+                cluster.advance(wait - 0.001)
+                self.assertNotIn(b"next", leader.commands)
+                cluster.advance(0.002)
+                self.assertIn(b"next", leader.commands)
 
     def test_follower_that_serves_reads_gets_each_entry_at_once(self) -> None:
         cluster, leader = with_node_3_spared()

@@ -257,7 +257,8 @@ def advance_commit(s: State) -> None:
     leader.committed_at = s.now
     leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
     if index == s.log.last.index:
-        leader.commit_burst.extend(s.now, [peer for peer, reached in match.items() if reached < index])
+        unneeded = [peer for peer, reached in match.items() if reached < index]
+        leader.commit_burst.extend(s.now, unneeded, s.now - leader.appended_at)
     if not leader.ready and index >= leader.first_index:
         leader.ready = True
         _reads.open_waiting(s, leader)

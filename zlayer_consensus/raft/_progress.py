@@ -299,6 +299,8 @@ class LeaderState:
     ready: bool = False
     round: int = 0
     commit_notice_due: float = math.inf
+    appended_at: float = 0.0
+    """When the last entry was appended."""
     commit_burst: Burst = field(default_factory=Burst)
     round_burst: Burst = field(default_factory=Burst)
     waiting_reads: list[PendingRead] = field(default_factory=list)
