@@ -5,10 +5,13 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase, parts
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster, NodeTestCase, parts
+from tests.kits.simulated_nodes.slow_states import run_by_turns
 from tests.kits.storage.executor import HeldExecutor
+from tests.kits.turns import turn
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
+from zlayer_consensus.storage import MemStateMachine
 
 
 class WritePathTests(NodeTestCase):
@@ -39,6 +42,7 @@ class WritePathTests(NodeTestCase):
     def test_single_command_costs_one_write_per_node_and_one_message_per_follower(self) -> None:
         for _ in range(50):
             self.cluster.result(self.leader.propose(["add", "a", 1], retry=False))
+            self.cluster.run(0.03)  # in a burst, the leader would send one follower fewer messages
         self.cluster.settle()
         for node_id in self.cluster.nodes:
             self.assertEqual(50, self.done.count((node_id, "write")))
@@ -49,6 +53,91 @@ class WritePathTests(NodeTestCase):
             self.cluster.result(waiting)
         self.assertEqual(2, self.done.count((self.leader.node_id, "AppendRequest")))
         self.assertEqual(3, len([what for _, what in self.done if what == "write"]))
+
+
+def append_then_check(items: list[Any], item: Any) -> int:
+    items.append(item)
+    if item == "bug":
+        raise KeyError(item)
+    return len(items)
+
+
+class ResultTests(SynchronousTestCase):
+    """A caller at the leader gets its result before the next command is applied, and callers may do anything then."""
+
+    def start(self, *ids: int) -> ConsensusNode:
+        self.cluster = NodeCluster(self)
+        self.cluster.make_machine = lambda: MemStateMachine([], append_then_check)
+        leader = self.cluster.bootstrap(*ids)
+        for node in self.cluster.nodes.values():
+            self.cluster.result(node.propose("session"))
+        self.cluster.settle()
+        return leader
+
+    def test_caller_neither_reads_nor_saves_the_half_of_a_later_command_that_raises(self) -> None:
+        leader, seen, saved = self.start(1), list[Any](), list[Any]()
+        encode = leader.machine.capture
+
+        def capture(*, checks: bool) -> Any:
+            saved.append(list(leader.machine.state))
+            return encode(checks=checks)
+
+        def got_result(_result: int) -> None:
+            _ = leader.read_state(list, stale=True).addBoth(seen.append)
+            _ = leader.snapshot().addErrback(lambda _stopped: None)
+
+        self.patch(leader.machine, "capture", capture)
+        _ = leader.propose("good").addCallback(got_result)
+        self.cluster.error(leader.propose("bug"))
+        self.assertEqual((seen, saved), ([["session", "good"]], [["session", "good"]]))
+        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
+    def longest_turn(self, node: ConsensusNode, callers: int, seconds: float) -> float:
+        """Let callers work on their results; return how long the reactor was blocked at most."""
+        clock, results, longest = self.cluster.clock, list[int](), 0.0
+
+        def work(result: int) -> None:
+            clock.rightNow += seconds
+            results.append(result)
+
+        for number in range(callers):
+            _ = node.propose(number).addCallback(work)
+        while len(results) < callers:
+            self.assertLess(clock.seconds(), 100)
+            started = clock.rightNow = clock.rightNow + 0.001
+            turn(clock)
+            longest = max(longest, clock.seconds() - started)
+        self.assertEqual(results, sorted(results))
+        return longest
+
+    def test_slow_callbacks_at_the_leader_cause_no_election(self) -> None:
+        """If the results of 64 commands were given out together, that would take longer than an election timeout."""
+        leader = self.start(1, 2, 3)
+        term = leader.metrics().term
+        self.assertLess(self.longest_turn(leader, callers=128, seconds=0.05), 0.11)
+        self.assertEqual({node.metrics().term for node in self.cluster.nodes.values()}, {term})
+
+    def test_follower_yields_to_the_reactor_between_callers_who_work_on_their_results(self) -> None:
+        self.start(1, 2, 3)
+        self.assertLess(self.longest_turn(self.cluster.followers()[0], callers=64, seconds=0.005), 0.02)
+
+    def test_calls_with_and_without_retry_take_effect_and_end_in_the_order_in_which_they_were_made(self) -> None:
+        leader, made, ended = self.start(1, 2, 3), list[int](), list[int]()
+
+        def call() -> None:
+            made.append(number := len(made))
+            _ = leader.propose(number, retry=number % 3 > 0).addCallback(got_result, number)
+
+        def got_result(length: int, number: int) -> None:
+            self.assertEqual(len(leader.machine.state), length)
+            ended.append(number)
+            if len(made) < 500:
+                call()
+
+        for _ in range(100):
+            call()
+        run_by_turns(self.cluster.clock, lambda: len(ended) == 500)
+        self.assertEqual((ended, leader.machine.state[3:]), (made, made))
 
 
 class FollowerTests(SynchronousTestCase):
