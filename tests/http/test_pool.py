@@ -14,6 +14,7 @@ from twisted.trial.unittest import TestCase
 from tests.kits.network.relay import Relay
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import HttpNetwork, RpcReply, StreamNetwork, raft_site
+from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, LogId
 from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS, RecordingService
 from zlayer_consensus.tls import CertificateAuthority, PeerTls
@@ -45,7 +46,7 @@ class RelayedTestCase(TestCase):
         # The site keeps a half-closed connection open for ten seconds while a reply is outstanding.
         for request, reply in self.service.held:
             if not reply.called:
-                reply.callback(REPLIES["append" if isinstance(request, AppendRequest) else "heartbeat"])
+                reply.callback(REPLIES[ENDPOINT_OF[type(request)].name])
         while self.site.connections:
             await deferLater(reactor, 0.001)
 
@@ -55,14 +56,29 @@ class RelayedTestCase(TestCase):
 
 class SilentlyDroppedConnectionTests(RelayedTestCase):
     async def test_heartbeat_timeout_fails_a_pending_call_early(self) -> None:
-        """A heartbeat timeout suggests that all connections are dead, so the proposal does not wait 600 s."""
-        await gatherResults([self.call("propose"), self.call("heartbeat")])
+        """A heartbeat timeout suggests that all connections are dead, so the other calls do not wait 600 s."""
+        await gatherResults([self.call("append"), self.call("query"), self.call("heartbeat")])
         self.clock.advance(1)
         self.relay.forget()
-        calls = [self.call("propose", 600.0), self.call("heartbeat")]
+        query, *calls = [self.call("query", 600.0), self.call("append", 600.0), self.call("heartbeat")]
         self.clock.pump([1, 1])
         for call in calls:
             self.failureResultOf(call, PeerUnreachable)
+        self.clock.advance(3)
+        self.failureResultOf(query, PeerUnreachable)
+
+    async def test_late_call_does_not_fail_the_forwarded_calls_to_a_slow_peer(self) -> None:
+        names = ["propose", "outcomes", "query", "read-index"]
+        self.service.hold()
+        calls = []
+        for count, name in enumerate([*names, "status"], 1):
+            calls.append(self.call(name, 10.0 if name in names else 0.75))
+            await self.service.holds(count)
+        self.clock.pump([0.75] * 6)
+        self.failureResultOf(calls.pop(), PeerUnreachable)
+        for name, (_, reply) in zip(names, self.service.held, strict=False):
+            reply.callback(REPLIES[name])
+        self.assertEqual(await gatherResults(calls), [REPLIES[name] for name in names])
 
     async def test_heartbeat_timeout_does_not_fail_a_large_append_or_an_operation(self) -> None:
         """The end of a large request may still be on a slow link, and an operation may wait for a new member."""
@@ -142,6 +158,8 @@ class SilentlyDroppedStreamTests(RelayedTestCase):
         self.failureResultOf(lost, PeerUnreachable)
         self.assertEqual(await self.call("append"), REPLIES["append"])
         self.clock.advance(1)
+        self.assertEqual(await self.call("propose"), REPLIES["propose"])
+        self.clock.advance(3)
         self.failureResultOf(busy, PeerUnreachable)
 
     async def test_streams_use_tcp_nodelay(self) -> None:

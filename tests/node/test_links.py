@@ -18,6 +18,7 @@ from tests.kits.simulated_nodes.node_cluster import (
 )
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.testing import MemoryNetwork
 
 LARGE = ["set", "k", "x" * 3000]
 
@@ -105,6 +106,22 @@ class LargeRequestTests(NodeTestCase):
         cluster.network.link(self.leader.peer_address, broken.peer_address).max_bytes = 9000
         cluster.result(other.check_writes())
         self.assertIn("receiving the committed entry", str(cluster.error(broken.check_writes())))
+
+
+class DroppedConnectionTests(SynchronousTestCase):
+    def test_calls_at_a_follower_succeed_within_five_seconds_after_a_nat_has_dropped_its_connections(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.network = MemoryNetwork(cluster.clock, cluster.random, streams=True)
+        leader = cluster.bootstrap(1, 2, 3)
+        node = cluster.followers()[0]
+        for count in (1, 2, 3):
+            cluster.result(node.propose(["add", "n", 0]))
+            cluster.run(30.0, step=0.05)
+            cluster.network.sever(node.peer_address, leader.peer_address, silent=True)
+            command = node.propose(["add", "n", 1], timeout=5)
+            cluster.result(node.read_state(len, timeout=2))
+            self.assertEqual(cluster.result(command), count)
+        cluster.run(150.0, step=0.1)  # until the leader has closed its ends
 
 
 class HighLatencyLinkTests(SynchronousTestCase):

@@ -22,11 +22,14 @@ from tests.kits.network.proxies import NGINX, NGINX_MAIN
 from tests.kits.real_nodes.deployment import TIMEOUT, wait_for
 from tests.kits.system import TWISTD, child_environment, free_ports
 from zlayer_consensus.network import request_limits
+from zlayer_consensus.tls import CertificateAuthority
 
 pytestmark = pytest.mark.slow
 
 TOKEN = "correct-horse-battery-staple"
 FOR_THE_TEST = """
+import time
+from twisted.internet.task import LoopingCall
 from twisted.web.server import NOT_DONE_YET
 
 class Inspection(Resource):
@@ -35,13 +38,20 @@ class Inspection(Resource):
         return f"{status.ready} {status.role} {status.term}".encode()
 
     def render_POST(self, request):
-        adding = consensus.node.propose(stock.Add(request.content.read().decode(), 1))
+        command = stock.Add(request.content.read().decode(), 1)
+        adding = consensus.node.propose(command, timeout=30, retry=b"once" not in request.args)
         adding.addBoth(lambda result: request.write(str(result).encode())).addBoth(lambda _: request.finish())
         return NOT_DONE_YET
 
+class SlowTurns(Resource):
+    def render_POST(self, request):
+        LoopingCall(time.sleep, float(request.content.read())).start(0, now=False)
+        return b""
+
 root.putChild(b"test", Inspection())
+root.putChild(b"slow", SlowTurns())
 """
-"""Shows the node's role, and adds an item whose name is too long for a URL."""
+"""Shows the node's role, adds an item whose name is too long for a URL, and blocks each turn of the reactor."""
 
 
 class Sites:
@@ -60,6 +70,14 @@ class Sites:
         self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the test's certificates lack optional extensions
         self.program = (directory / "mounted.tac").read_text().replace("7000 + n", f"{ports[:3]}[n - 1]") + FOR_THE_TEST
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
+
+    def use_own_ports(self, transport: str) -> None:
+        """Let the members call each other at ports of their own, with certificates."""
+        CertificateAuthority(str(self.directory / "peers")).issue({f"node-{n}": [] for n in self.ports})
+        tls = '{"peer": {each: f"peers/node-{n}/{each}.pem" for each in ("certificate", "key", "authority")}}'
+        self.program = self.program.replace("transport=network", f"transport={transport!r}, tls={tls}")
+        members = {n: f"127.0.0.1:{port}" for n, port in self.inner_ports.items()}
+        self.program = re.sub(r"(?m)^members = .*", f"members = {members}", self.program)
 
     def run(self, log: str, *command: str, **variables: str) -> subprocess.Popen[bytes]:
         environment = {**child_environment(), **variables}
@@ -118,6 +136,24 @@ def test_sites_with_their_own_tls_refuse_visitors_and_survive_the_loss_of_the_le
     assert logs.count("lacks the members' token") == 3
     assert TOKEN not in logs
     assert "Traceback" not in logs
+
+
+@pytest.mark.parametrize("transport", ["mounted", "stream", "quic"])
+def test_calls_at_a_follower_succeed_beside_a_slow_leader(sites: Sites, transport: str) -> None:
+    """Without repetitions, so that no call may be given up. The first one meets the first late request."""
+    if transport != "mounted":
+        sites.use_own_ports(transport)
+    sites.start(1, 2, 3)
+    leader = sites.leader()
+    follower = leader % 3 + 1
+    assert sites.request(follower, "POST", "/test", b"pear") == (200, "1")
+    log = sites.directory / f"{follower}.log"
+    before = log.read_text()
+    sites.request(leader, "POST", "/slow", b"0.6")
+    for count in range(1, 5):
+        assert sites.request(follower, "POST", "/test?once=1", b"apple") == (200, str(count))
+        assert sites.request(follower, "GET", "/stock/apple") == (200, str(count))
+    assert "no quorum" not in log.read_text().removeprefix(before)
 
 
 @pytest.mark.skipif(not NGINX or sys.platform != "linux", reason="needs nginx")

@@ -48,6 +48,7 @@ def check(history: History) -> Iterator[Violation]:
     yield from _timers_and_tasks(history)
     yield from _live_queries(history, balances, server)
     yield from _status(history)
+    yield from _slow_leaders(history)
 
 
 def _meets(periods: Iterable[Period], start: float, end: float) -> bool:
@@ -404,3 +405,14 @@ def _status(history: History) -> Iterator[Violation]:
         shown_at = time if kinds & {"too_many_commands", "too_many_queries", "overloaded"} else shown_at
         if time > shown_at + 35 and refused.issuperset(range(int(time / 5) - 7, int(time / 5))):
             yield Violation(8, "the status shows no refusals", time, "")
+
+
+def _slow_leaders(history: History) -> Iterator[Violation]:
+    """9: A slow leader is only slow. No member's call with the default timeout fails, and none misses a quorum."""
+    for call in history.calls:
+        has_failed = call.timeout >= 10 and not is_client(call.at) and call.outcome not in _ANSWERS
+        if has_failed and _meets(history.slow_leaders, call.started, call.ended):
+            yield Violation(9, f"{_subject(call)} ends with {call.outcome} beside a slow leader", call.ended, str(call))
+    for time, kinds in history.problems:
+        if "no_quorum" in kinds and _meets(history.slow_leaders, time, time):
+            yield Violation(9, "the status shows no_quorum beside a slow leader", time, "")

@@ -57,7 +57,7 @@ class Process:
         self.release, self.disk = release, disk
         self.bank = bank(release, cluster.setup.is_database)
         self.clock = clock = ProcessClock(cluster.timeline, node_id=node_id)
-        self.was_ready = self.is_stopping = False
+        self.was_ready = self.is_stopping = self.is_slow = False
         application, member, random = zc.Application(self.bank), _member(node_id), cluster.random
         machine: Any = application.make_machine()
         machine.use_threads(lambda name: TimedExecutor(clock) if name == "sqlite queries" else InlineExecutor())
@@ -138,7 +138,7 @@ class Cluster:
         return False
 
     def is_running(self, process: Process) -> bool:
-        return not process.clock.dead and process.clock.paused_until <= self.now
+        return not process.clock.dead and (process.is_slow or process.clock.paused_until <= self.now)
 
     def has_failed(self, release: Release) -> bool:
         return release in self.history.probations and bool(self.history.probations[release].failure)

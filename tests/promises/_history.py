@@ -104,6 +104,7 @@ class History:
 
     :param outages: the restarts, crashes and pauses.
     :param replacements: when the leader was being replaced, or was migrating.
+    :param slow_leaders: when the leader's event loop was slow.
     :param starts: when a voter was started, its id, and its release.
     :param start_times: when each member was started, learners included.
     :param floods: the calls of each flood above the capacity.
@@ -117,6 +118,7 @@ class History:
     runs: list[Run] = attrs.Factory(list)
     outages: list[Period] = attrs.Factory(list)
     replacements: list[Period] = attrs.Factory(list)
+    slow_leaders: list[Period] = attrs.Factory(list)
     starts: list[tuple[float, int, Release]] = attrs.Factory(list)
     start_times: dict[int, list[float]] = attrs.Factory(dict)
     floods: list[list[Call]] = attrs.Factory(list)

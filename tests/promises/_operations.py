@@ -113,6 +113,26 @@ class Transfer(NamedTuple):
             await cluster.sleep(spread(caller.random, 0.1, 10))
 
 
+class SlowLeader(NamedTuple):
+    """Each turn of the leader's event loop blocks for ``turn`` seconds.
+
+    Seeds do not draw this, because the other promises do not allow for the time that it adds to each call.
+    """
+
+    turn: float
+    duration: float
+
+    async def run(self, caller: Caller) -> None:
+        cluster = caller.cluster
+        process, period = cluster.processes[cluster.leader_id], Period(cluster.now, cluster.now + self.duration)
+        cluster.history.slow_leaders.append(period)
+        process.is_slow = True
+        while cluster.now < period.end:
+            process.clock.pause(cluster.now + self.turn, timers_late=1e-6)  # a turn handles sockets, and then timers
+            await cluster.sleep(self.turn + 2e-6)
+        process.is_slow = False
+
+
 class Fault(NamedTuple):
     """A member is paused or killed, or loses its power, and is back after so many seconds."""
 

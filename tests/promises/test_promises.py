@@ -16,7 +16,7 @@ from zlayer_consensus.node._writes._proposals import Proposals
 from zlayer_consensus.raft import NewEntry
 
 from ._cluster import Setup
-from ._operations import Fault, Rollout
+from ._operations import Fault, Rollout, SlowLeader
 from ._plan import Episode, Plan, Step, draw, reduce, report, run
 from ._traffic import Bursts, Flood, LiveQueries, Orders, SlowCalls, Steady
 
@@ -52,6 +52,14 @@ def test_application_gets_what_is_promised(seed: int) -> None:
 def test_calls_go_on_in_a_long_flood(route: str, method: str, is_database: bool, load: float, timeout: float) -> None:
     flood = Flood(route, method, load, 0.1, timeout, duration=70 if load < 2 else 38)
     assert_promises_are_kept(Plan(Setup(is_database), [Episode([Step(0, flood)])]))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("voters", "turn"), [(3, 0.7), (5, 0.7), (5, 0.9)])
+def test_calls_at_a_follower_succeed_beside_a_slow_leader(voters: int, turn: float) -> None:
+    calls = [Step(0, Flood("follower", each, 0.02, 0.02, 10, duration=30)) for each in ("deposit", "balance")]
+    steps = [*calls, Step(2, SlowLeader(turn, 30))]
+    assert_promises_are_kept(Plan(Setup(voters=voters), [Episode(steps)]))
 
 
 def two_floods(is_database: bool) -> Plan:

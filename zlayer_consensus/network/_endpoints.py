@@ -29,6 +29,11 @@ class Endpoint(NamedTuple):
     request_limit: int = _SMALL
     reply_limit: int = _SMALL
 
+    @property
+    def is_forwarded(self) -> bool:
+        """Whether a follower asks its leader on behalf of a caller, who would rather wait than start again."""
+        return self.lane in ("forward", "query") or self.name == "read-index"
+
 
 # A stream identifies an RPC by its position here, so a new one goes at the end.
 _ENDPOINTS = (

@@ -169,6 +169,22 @@ class TcpFallbackTests(SocketTestCase):
             await self.call("append")
             self.clock.advance(0.1)
 
+    async def test_forwarded_call_survives_doubts_about_the_tcp_connection_beside_it(self) -> None:
+        await self.start()
+        await self.call("propose")
+        await self.reaches("quic")
+        self.service.hold()
+        call = Deferred.fromCoroutine(self.call("propose"))
+        await self.until(lambda: self.service.held)
+        self.clock.advance(1)
+        late = self.network.call(self.address, ENVELOPE, REQUESTS["probe"], 0.75)
+        await self.service.holds(2)
+        self.clock.pump([0.75] * 3)  # no pong arrives meanwhile
+        self.failureResultOf(late, PeerUnreachable)
+        for name, (_, reply) in zip(("propose", "probe"), self.service.held, strict=True):
+            reply.callback(REPLIES[name])
+        self.assertEqual(await call, REPLIES["propose"])
+
     async def test_one_tcp_connection_stays_open_while_calls_use_quic(self) -> None:
         """The TCP connection is kept beyond its idle timeout, so that the peer notices when this process dies."""
         await self.start(idle_timeout=3.0)

@@ -295,7 +295,7 @@ class SlowLinkTests(StreamTestCase):
 class SilentPeerTests(StreamTestCase):
     def test_connection_to_silent_peer_is_closed_when_a_call_times_out(self) -> None:
         self.node.hold()
-        call, other = self.call(REQUESTS["heartbeat"], 0.75), self.call(REQUESTS["read-index"], 60.0)
+        call, other = self.call(REQUESTS["heartbeat"], 0.75), self.call(REQUESTS["status"], 60.0)
         self.there.reads = False
         self.pass_time(0.74)
         self.assertEqual(self.ended, [])
@@ -303,6 +303,18 @@ class SilentPeerTests(StreamTestCase):
         for each in (call, other):
             self.unreachable(each, sent=True)
         self.assertEqual((self.ended, self.here.open), ([self.client], False))
+
+    def test_forwarded_call_survives_a_late_pong_but_the_stream_takes_no_new_calls(self) -> None:
+        self.there.reads = False
+        late, forwarded = self.call(REQUESTS["status"], 0.75), self.call(REQUESTS["read-index"], 60.0)
+        self.pass_time(4.9)
+        self.unreachable(late, sent=True)
+        self.assertEqual((self.died, self.client.serves(ENVELOPE)), ([0.0], False))
+        self.there.reads = True
+        self.pump()
+        self.assertEqual(self.successResultOf(forwarded), REPLIES["read-index"])
+        self.pass_time(5.1)
+        self.assertEqual(self.ended, [self.client])
 
     def test_slow_call_times_out_without_closing_connection(self) -> None:
         """A peer that still responds to pings is alive, so the other calls on the connection can still succeed."""
@@ -336,7 +348,7 @@ class SilentPeerTests(StreamTestCase):
 
     def test_busy_stream_is_pinged_when_another_connection_dies_and_fails_without_a_pong(self) -> None:
         self.node.hold()
-        call = self.call(REQUESTS["propose"], 600.0)
+        call = self.call(REQUESTS["append"], 600.0)
         for reads in (True, False):
             self.pass_time(1.0)
             self.assertNoResult(call)

@@ -193,7 +193,7 @@ class HttpNetwork:
         """React to a dead connection. A NAT or firewall that has dropped one has usually dropped them all."""
         for call in self._calls:
             if call.address == address:
-                call.suspect(silent_since)
+                call.suspect(silent_since, self._connect_timeout)
 
     def _peer(self, address: str) -> _Peer:
         peer = self._peers.get(address)
@@ -300,13 +300,15 @@ class _Call:
             if confirmed:
                 self._worked_at = self._progressed_at
 
-    def suspect(self, silent_since: float) -> None:
+    def suspect(self, silent_since: float, longest_silence: float) -> None:
         """Shorten the timeout to the duration of a dead connection's silence, unless this call has progressed since.
 
         HTTP has no ping, so calls that can legitimately be silent for long keep their timeout: one late heartbeat must
-        not abort them.
+        not abort them. So do forwarded commands, whose outcome would be unknown; the node repeats them by itself.
+
+        :param longest_silence: the seconds that other forwarded calls get at least, because the peer may only be slow.
         """
-        if self._body.length > _SMALL_BYTES or self.endpoint.name == "operate":
+        if self._body.length > _SMALL_BYTES or self.endpoint.lane == "forward":
             return
         deadline, now = self._deadline, self._clock.seconds()
         if (
@@ -315,7 +317,8 @@ class _Call:
             and deadline is not None
             and deadline.active()
         ):
-            self._ends_at = min(self._ends_at, 2 * now - silent_since)
+            silence = max(2 * (now - silent_since), longest_silence if self.endpoint.is_forwarded else 0)
+            self._ends_at = min(self._ends_at, silent_since + silence)
             deadline.reset(max(0.0, self._ends_at - now))
 
     def _uploaded(self, size: int) -> None:

@@ -101,13 +101,14 @@ class QuicNetwork(StreamNetwork):
             accepted.callback(None)
 
         def ended(connection: Connection, reason: str) -> None:
-            del self._connections[connection]
+            self._connections.pop(connection).dependents.discard(stream)
             if not accepted.called:
                 accepted.errback(ConnectionError(reason))
 
         tls, port = self._peer_tls, self._port_for(peer.host)
         connection = Connection(Quic(tls), port, self._clock, tls, envelope.target_name, greeted=greeted, ended=ended)
         self._connections[connection] = tcp
+        tcp.dependents.add(stream)
         self._keep_tcp_open()
         greeting = b" ".join([b"%d" % version, *(value for _, value in identity_headers(envelope))])
         connection.connect((peer.host, peer.port), greeting)
