@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import socket
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
@@ -48,10 +50,15 @@ class SlowTurns(Resource):
         LoopingCall(time.sleep, float(request.content.read())).start(0, now=False)
         return b""
 
+class Problems(Resource):
+    def render_GET(self, request):
+        return repr([each.text for each in consensus.node.metrics().problems]).encode()
+
+root.putChild(b"problems", Problems())
 root.putChild(b"test", Inspection())
 root.putChild(b"slow", SlowTurns())
 """
-"""Shows the node's role, adds an item whose name is too long for a URL, and blocks each turn of the reactor."""
+"""Shows the node's role and problems, adds an item whose name is too long for a URL, and slows the reactor down."""
 
 
 class Sites:
@@ -154,6 +161,36 @@ def test_calls_at_a_follower_succeed_beside_a_slow_leader(sites: Sites, transpor
         assert sites.request(follower, "POST", "/test?once=1", b"apple") == (200, str(count))
         assert sites.request(follower, "GET", "/stock/apple") == (200, str(count))
     assert "no quorum" not in log.read_text().removeprefix(before)
+
+
+def test_leader_without_a_free_descriptor_leads_on(sites: Sites) -> None:
+    sites.program += "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))"
+    sites.start(1, 2, 3)
+    leader = sites.leader()
+    follower, term = leader % 3 + 1, sites.request(leader, "GET", "/test")
+    assert sites.request(follower, "POST", "/test", b"apple") == (200, "1")
+    with ExitStack() as visitors:
+        for _ in range(270):
+            visitors.enter_context(socket.create_connection(("127.0.0.1", sites.ports[leader]), TIMEOUT))
+        wait_for(lambda: "EMFILE" in (sites.directory / f"{leader}.log").read_text())
+        end = time.monotonic() + 5  # longer than an election timeout
+        while time.monotonic() < end:
+            assert sites.request(follower, "POST", "/test", b"apple")[1].isdecimal()
+    assert sites.request(leader, "GET", "/test") == term
+
+
+def test_member_whose_token_file_is_unusable_says_so_and_blames_no_other(sites: Sites) -> None:
+    sites.program = sites.program.replace('"peers.token"', 'f"peers{n}.token"')
+    for n in sites.ports:
+        shutil.copy(sites.directory / "peers.token", sites.directory / f"peers{n}.token")
+    sites.start(1, 2, 3)
+    (sites.directory / "peers1.token").chmod(0o644)
+    wait_for(lambda: "no quorum" in sites.request(1, "GET", "/problems")[1])
+    problems = sites.request(1, "GET", "/problems")[1]
+    assert "peers1.token is accessible to every user" in problems
+    assert "Missing" not in problems
+    (sites.directory / "peers1.token").chmod(0o600)
+    wait_for(lambda: "token" not in sites.request(1, "GET", "/problems")[1])
 
 
 @pytest.mark.skipif(not NGINX or sys.platform != "linux", reason="needs nginx")

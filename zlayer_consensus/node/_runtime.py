@@ -33,6 +33,7 @@ from ._base._observers import Observers
 from ._base._slow_functions import SlowFunctions
 from ._base._waits import CHECK_SECONDS
 from ._base._workers import Worker, workers_for
+from ._health._checks import watch_token
 from ._health._loop_lag import LoopProbe
 from ._health._watchdog import Watchdog
 from ._members._run_ids import RunIds
@@ -129,6 +130,7 @@ class Runtime:
         self._watchdog.start()
         self.lifecycle.waits.check()
         self.lifecycle.background_tasks.repeat("checking waits", self.lifecycle.waits.check, CHECK_SECONDS)
+        watch_token(node, self.network)
         configured = me.node_id
         recovered = await recover(configured, log_store, store, me.given_name)
         me.update(log_store.identity)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -205,6 +206,17 @@ class TokenFileTests(AuthenticationCase):
             self.clock.advance(1)
             await self.assert_served(network, address)
         self.assertEqual(sum("neither sends nor accepts" in line for line in self.lines), 3)
+
+    async def test_file_that_cannot_be_opened_withdraws_the_token_only_if_it_has_changed(self) -> None:
+        address, network = self.listen(self.site(token_file=self.file)), self.network(OLD)
+        with mock.patch("zlayer_consensus.tls._files.open", side_effect=OSError(errno.EMFILE, "no more"), create=True):
+            self.clock.advance(1)
+            await self.assert_served(network, address)
+            self.file.chmod(0o640)
+            self.clock.advance(1)
+            await self.assert_refused(network, address)
+        self.clock.advance(1)
+        await self.assert_served(network, address)
 
     def test_unusable_file_is_refused_at_once_and_no_token_is_shown(self) -> None:
         for file in (OLD, self.token_file("empty"), self.token_file("three", OLD, NEW, OLD), f"env:{OLD}"):

@@ -180,6 +180,13 @@ class HttpNetwork:
         """
         return [] if self._token is None else self._token.authorizations()
 
+    def token_problem(self) -> str:
+        """Return why the members' token cannot be used, for the node's status; empty if it can, or there is none.
+
+        :meta private:
+        """
+        return "" if self._token is None else self._token.problem()
+
     def _authorization(self) -> bytes | None:
         return next(iter(self.authorizations()), None)
 

@@ -49,7 +49,7 @@ def raft_service_resource(
 
     :param service: the node, or its ``raft_service``.
     :param token_file: a file with the members' token, or ``env:NAME``. Each of its one or two lines is accepted. A
-        change takes effect within a second. While the file cannot be used, no token is accepted.
+        change takes effect within a second. While a changed file cannot be used, no token is accepted.
     :param insecure: whether to serve everybody, for a site that only members can reach.
     :param clock: the reactor, which is the default, or a test clock.
     :param budget: divides the time of the event loop among all streams; by default they have their own share.

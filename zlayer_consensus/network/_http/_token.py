@@ -11,7 +11,7 @@ from twisted.logger import Logger
 
 from ..._util.variables import names_variable
 from ...errors import ConfigError
-from ...tls import bearer_token, read_tokens
+from ...tls import bearer_token, read_tokens, stamp_of
 
 REFRESH_SECONDS: Final = 1.0
 """How long the content of the file is used before it is read again."""
@@ -22,8 +22,8 @@ _log = Logger("zlayer_consensus.network")
 class PeerToken:
     """The token file of the members. A member sends its first line, and accepts every line.
 
-    The file is read again when it is needed, so there is no timer to stop. While it cannot be used, no token is sent
-    or accepted.
+    The file is read again when it is needed, so there is no timer to stop. If it has changed or is gone, and cannot
+    be used, no token is sent or accepted.
 
     :param path: the file, or ``env:NAME``.
     :param seconds: returns monotonic time.
@@ -40,6 +40,8 @@ class PeerToken:
         self._seconds = seconds
         self._read_at = seconds()
         self._problem = ""
+        self._stamp = stamp_of(path)
+        """That of the file from which the tokens were read."""
         self._tokens = self._read()
 
     def authorizations(self) -> list[bytes]:
@@ -50,6 +52,10 @@ class PeerToken:
         """Return whether the value of the header ``Authorization`` has one of the tokens."""
         offered = bearer_token(authorization or b"")
         return any(compare_digest(offered, each) for each in self._current())
+
+    def problem(self) -> str:
+        """Return why there is no token, or an empty string if there is one."""
+        return "" if self._current() else f"{self._path} {self._problem}"
 
     def _read(self) -> list[bytes]:
         if tokens := read_tokens("token_file", self._path):
@@ -64,9 +70,12 @@ class PeerToken:
         return self._tokens
 
     def _refresh(self) -> None:
+        stamp = stamp_of(self._path)
         try:
             tokens = self._read()
         except ConfigError as error:
+            if self._tokens and stamp is not None and stamp == self._stamp:
+                return  # the file is as it was, but the visitors of a site may have left no descriptor to read it
             if error.rule != self._problem:
                 text = "{path} {rule}. Until that is corrected, this node neither sends nor accepts the members' token"
                 _log.error(text, path=self._path, rule=error.rule)
@@ -74,4 +83,4 @@ class PeerToken:
         else:
             if tokens != self._tokens:
                 _log.info("The members' tokens are those now in {path}", path=self._path)
-            self._tokens, self._problem = tokens, ""
+            self._tokens, self._problem, self._stamp = tokens, "", stamp

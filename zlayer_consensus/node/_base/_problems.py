@@ -95,6 +95,13 @@ RELEASE_DIFFERS: Final = ProblemKind(
 WRONG_ADDRESS: Final = ProblemKind(
     "wrong_address", ExitCode.UNAVAILABLE, LogLevel.error, "Waiting does not help.", "", delay=10.0
 )
+TOKEN_UNUSABLE: Final = ProblemKind(
+    "token_unusable",
+    ExitCode.CONFIGURATION,
+    LogLevel.error,
+    "The other members refuse its requests.",
+    "correct the file; the node reads it every second",
+)
 NOT_READY: Final = ProblemKind(
     "not_ready",
     ExitCode.UNAVAILABLE,

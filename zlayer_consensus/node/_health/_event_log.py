@@ -8,7 +8,7 @@ from twisted.logger import LogLevel
 
 from ...raft import Member, Membership, PeerAlarm, RaftCore, SteppedDown, default_name, has_quorum, majority
 from .._base._context import NodeContext, Part
-from .._base._problems import NO_QUORUM, DetectedProblem
+from .._base._problems import NO_QUORUM, TOKEN_UNUSABLE, DetectedProblem
 from .._members._address_book import AddressBook
 from .._members._peers import Peers
 
@@ -60,7 +60,9 @@ class EventLog(Part):
         missing = self._peers.missing() & membership.all_voters
         who = ", ".join(map(self.who, sorted(missing)))
         reason = "Enough voters respond, but no leader is confirmed"
-        if not has_quorum(membership, membership.all_voters - missing):
+        if self._problems.has(TOKEN_UNUSABLE):
+            reason = "It cannot use the members' token"
+        elif not has_quorum(membership, membership.all_voters - missing):
             reason = f"Missing: {who}. {_needed(membership)}"
         elif missing and self._me.node_id not in membership.all_voters:  # a learner calls no member but the leader
             reason = f"Missing: {who}, which led last"
