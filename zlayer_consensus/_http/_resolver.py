@@ -13,6 +13,7 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Sequence
+from ipaddress import ip_address
 from typing import Any
 
 import attrs
@@ -72,6 +73,15 @@ class _Name:
 def _start_thread(work: Callable[[], None]) -> None:
     # A daemon thread, so that the process can exit: a lookup cannot be interrupted.
     threading.Thread(target=work, name="name lookup", daemon=True).start()
+
+
+def loopback_addresses(host: str, *args: Any, **options: Any) -> Sequence[tuple[Any, ...]]:
+    """Like ``socket.getaddrinfo``, but refuse a name unless all its addresses are loopback addresses."""
+    found = socket.getaddrinfo(host, *args, **options)
+    for *_, (address, *_) in found:
+        if not ip_address(address).is_loopback:
+            raise OSError(f"its address {address} is no loopback address, so it needs TLS or private_network=True")
+    return found
 
 
 @implementer(IHostnameResolver)

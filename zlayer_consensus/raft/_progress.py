@@ -75,6 +75,8 @@ class Progress:
     match_round: int = 0
     """The newest heartbeat round when ``match_index`` last grew. Only later rounds can reveal a lost log (H-29)."""
     commit_sent: int = 0
+    departs_at: float = math.inf
+    """Once the peer's removal is committed: when it is dropped at the latest."""
     pinned: int = 0
     """While a snapshot is sent: its index, after which the log must not be purged."""
     alarmed: bool = False
@@ -188,6 +190,10 @@ class Progress:
         self.last_ack = now
         self.missed = False
         self.paused = False
+
+    def removal_committed(self, departs_at: float) -> None:
+        """Record when this removed peer is dropped at the latest. An earlier time stays."""
+        self.departs_at = min(self.departs_at, departs_at)
 
     def served_client(self, now: float) -> None:
         """Record that the peer has forwarded a proposal, or requested a read index."""

@@ -190,10 +190,16 @@ def _resign(s: State, leader: LeaderState) -> None:
 
 
 def drop_departed(s: State, leader: LeaderState) -> None:
-    """Drop removed peers, once they know of their removal or cannot be reached."""
+    """Drop removed peers, once they know of their removal, cannot be reached, or have had an election timeout.
+
+    Requests may carry the members' token, so a removed peer must not be able to keep them coming.
+    """
     for peer, position in list(leader.departing.items()):
         p = leader.peers[peer]
-        if position.index <= s.commit_index and (p.commit_sent >= position.index or not is_live(s, p)):
+        if position.index > s.commit_index:
+            continue
+        p.removal_committed(s.now + s.config.election_timeout_min)
+        if p.commit_sent >= position.index or not is_live(s, p) or s.now >= p.departs_at:
             del leader.peers[peer], leader.departing[peer]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import socket
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -169,6 +170,30 @@ class SendingTests(AuthenticationCase):
                 self.assertIn("private_network=True", error.reason)
                 self.assertFalse(error.sent)
             await self.assert_served(self.network(OLD, private_network=True), address)
+
+    async def test_token_goes_to_a_name_below_localhost_only_if_all_its_addresses_are_loopback(self) -> None:
+        address = self.listen(self.site(token_file=self.file), "db.localhost")
+        near, far = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (each, 0)) for each in ("127.0.0.1", "192.0.2.1")]
+        for kind in (HttpNetwork, StreamNetwork):
+            with mock.patch("socket.getaddrinfo", return_value=[near, far]):
+                call = self.network(OLD, kind=kind).call(address, ENVELOPE, VOTE, 1000)
+                error = await refused(self, PeerUnreachable, call)
+            self.assertIn("192.0.2.1 is no loopback address", error.reason)
+            self.assertFalse(error.sent)
+        with mock.patch("socket.getaddrinfo", return_value=[near]):
+            await self.assert_served(self.network(OLD), address)
+
+    async def test_late_reply_opens_no_stream_which_would_carry_a_newer_token(self) -> None:
+        address = self.listen(raft_site(self.node, self.clock, token_file=self.file))
+        network, self.node.reply = self.network(OLD, kind=StreamNetwork), Deferred()
+        call = network.call(address, ENVELOPE, VOTE, 1000)
+        while not self.node.asked:
+            await deferLater(reactor, 0.001)
+        self.clock.advance(20)
+        with mock.patch.object(network, "authorizations", wraps=network.authorizations) as authorizations:
+            self.node.reply.callback(GRANTED)
+            await call
+        authorizations.assert_not_called()
 
     async def test_redirect_is_not_followed(self) -> None:
         elsewhere = Peer(http_response(b""))

@@ -14,6 +14,7 @@ from twisted.internet.error import ConnectError, ConnectionAborted, ConnectionCl
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.internet.task import deferLater
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.client import URI, Agent, HTTPConnectionPool, ResponseDone
 from twisted.web.http_headers import Headers
@@ -49,6 +50,8 @@ _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0, 
 _MAX_PEERS = 1024
 _SMALL_BYTES = 64 << 10
 """A larger request can still be in transit on a slow link for seconds after the socket has accepted its last byte."""
+
+_log = Logger("zlayer_consensus.network")
 
 
 class _Peer:
@@ -144,7 +147,7 @@ class HttpNetwork:
         self._idle_timeout = idle_timeout
         self._connect_timeout = connect_timeout
         self._agent_factory = agent_factory
-        self._endpoints = Endpoints(reactor, connect_timeout, tls, bbr=wan)
+        self._endpoints = Endpoints(reactor, connect_timeout, tls, bbr=wan, local_names=self._is_loopback_only)
         self.traffic = Traffic()
 
     @with_fields_of(INetwork["call"])
@@ -211,6 +214,8 @@ class HttpNetwork:
                     "the members' token is not sent to another machine without TLS; pass tls to the network, or "
                     "private_network=True if only members can read their traffic"
                 )
+            if self._token is not None:
+                _log.info("Requests to {address} carry the members' token", address=address)
             if len(self._peers) >= _MAX_PEERS:
                 self._peers.clear()
             self._peers[address] = peer

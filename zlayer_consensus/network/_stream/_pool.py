@@ -113,8 +113,16 @@ class StreamPool:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
         reply = self._send(address, envelope, request, timeout, progress)
         if self._keeps_open and isinstance(request, IdentifyRequest) and envelope.target_incarnation:
-            return reply.addCallback(self._keep_open, address, envelope)
+            return self._if_prompt(reply, self._keep_open, address, envelope)
         return reply
+
+    def _if_prompt(self, reply: Deferred[RpcReply], then: Callable[..., RpcReply], *args: object) -> Deferred[RpcReply]:
+        """Call ``then`` with the reply, unless that is late.
+
+        Opening a stream sends the members' present token. A removed member could delay a reply until that is a new one.
+        """
+        end = self._clock.seconds() + self._connect_timeout
+        return reply.addCallback(lambda result: then(result, *args) if self._clock.seconds() <= end else result)
 
     def _keep_open(self, reply: RpcReply, address: str, envelope: Envelope) -> RpcReply:
         """Prepare the streams to a member of this node's cluster."""
@@ -143,7 +151,7 @@ class StreamPool:
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
         if link is not None and link.stream is None:
             link.bypassed = True
-        return reply.addCallback(self._reached, address, lane, envelope)
+        return self._if_prompt(reply, self._reached, address, lane, envelope)
 
     async def _send_when_open(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None

@@ -12,7 +12,7 @@ from twisted.internet.defer import CancelledError, Deferred, succeed
 from ..._util.backoff import backoff
 from ...errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
 from ...network import RpcReply, SnapshotChunk, SnapshotChunkReply
-from ...raft import LogId, RaftCore, Role, SendSnapshot
+from ...raft import LogId, RaftCore, SendSnapshot
 from ...storage import ISnapshotReader, ISnapshotReceiver, IStateMachineStore, decode_manifest, encode_manifest
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
@@ -132,7 +132,7 @@ class _Sender(Part):
         """Send the snapshot; return its position when the peer has it, or None if the transfer has failed."""
         furthest = (-1, 0)
         progress_at, delays = self._clock.seconds(), backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
-        while self._core.role is Role.LEADER and self._core.term == self._term:
+        while self._core.term == self._term and self._peer in self._core.progress():  # it leads, and has this peer
             before = self._position if self._announced else (-1, 0)
             status = await self._exchange()
             now = self._clock.seconds()

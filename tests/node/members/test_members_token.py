@@ -1,0 +1,105 @@
+"""Who gets the members' token, on real sockets."""
+
+from __future__ import annotations
+
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import pytest
+from twisted.internet import reactor as _reactor
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.task import deferLater
+from twisted.trial.unittest import TestCase
+
+from tests.kits.simulated_nodes.node_cluster import apply, log_lines, parts
+from tests.kits.system import free_ports
+from zlayer_consensus import ConsensusNode, MemLogStore, MemStateMachine
+from zlayer_consensus.errors import MembershipRefused, NodeRemoved, Overloaded
+from zlayer_consensus.network import (
+    Envelope,
+    HttpNetwork,
+    RpcReply,
+    RpcRequest,
+    SnapshotChunk,
+    SnapshotChunkReply,
+    StreamNetwork,
+    raft_site,
+)
+from zlayer_consensus.raft import HeartbeatReply, HeartbeatRequest
+
+reactor: Any = _reactor
+
+
+class MembersTokenTests(TestCase):
+    timeout = 60
+    kind: type[HttpNetwork] = HttpNetwork
+
+    async def start(self, node_id: int) -> ConsensusNode[Any, Any, Any]:
+        token_file = Path(self.enterContext(tempfile.TemporaryDirectory()), "token")
+        token_file.touch(0o600)
+        token_file.write_text("correct-horse-battery-staple")
+        [number] = free_ports(1)
+        node: ConsensusNode[Any, Any, Any] = ConsensusNode(
+            node_id=node_id,
+            peer_address=f"127.0.0.1:{number}",
+            log_store=MemLogStore(node_id),
+            state_machine=MemStateMachine({}, apply),
+            network=self.kind(reactor, token_file=token_file),
+            clock=reactor,
+        )
+        site = raft_site(node, reactor, token_file=token_file)
+        port = reactor.listenTCP(number, site, interface="127.0.0.1")
+
+        async def close() -> None:
+            await node.shutdown()
+            await port.stopListening()
+            site.abort_connections(site.connections)
+            while site.connections:
+                await deferLater(reactor, 0.001)
+
+        self.addCleanup(lambda: Deferred.fromCoroutine(close()))
+        await node.start()
+        return node
+
+    @pytest.mark.slow
+    async def test_removed_member_that_goes_on_responding_gets_no_more_requests(self) -> None:
+        """It says that its disk is full, so that it is sent no entries, and lets a snapshot's transfer wait."""
+        leader, removed = await self.start(1), await self.start(2)
+        await leader.bootstrap()
+        await leader.add_member(2, removed.peer_address, role="learner")
+        requests: list[RpcRequest] = []
+        status = leader.metrics()
+
+        def pretend(_envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+            requests.append(request)
+            if isinstance(request, HeartbeatRequest):
+                return succeed(HeartbeatReply(status.term, request.round, status.last.index, 0, full=True))
+            if isinstance(request, SnapshotChunk):
+                return succeed(SnapshotChunkReply(status.term, "busy"))
+            return fail(Overloaded("requests", 0))
+
+        self.patch(removed.raft_service, "admit", lambda *_: None)
+        self.patch(removed.raft_service, "handle", pretend)
+        while not leader.metrics().replication[2].full:
+            await deferLater(reactor, 0.01)
+        await leader.propose(["add", "n", 1])
+        await leader.snapshot()
+        while not any(isinstance(each, SnapshotChunk) for each in requests):
+            await deferLater(reactor, 0.01)
+        await leader.remove_member(2)
+        while parts(leader).core.progress() or parts(leader).snapshot_senders._tasks:
+            await deferLater(reactor, 0.01)
+        self.assertIsInstance(await removed.when_stopped(), NodeRemoved)
+
+    async def test_address_is_logged_before_it_gets_the_token_also_if_it_is_not_added(self) -> None:
+        leader, other = await self.start(1), await self.start(2)
+        await leader.bootstrap()
+        lines = log_lines(self)
+        for _ in range(2):
+            await self.assertFailure(leader.add_member(3, other.peer_address, role="learner"), MembershipRefused)
+        self.assertEqual(lines.count(f"info Requests to {other.peer_address} carry the members' token"), 1)
+
+
+class MembersTokenOverStreamsTests(MembersTokenTests):
+    kind = StreamNetwork
