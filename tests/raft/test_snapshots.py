@@ -206,6 +206,56 @@ class PurgeTests(TestCase):
             leader.input("snapshot_taken", point)
 
 
+class CatchingUpTests(TestCase):
+    """Node 3 has installed a snapshot, and lacks the entries after it (H-65)."""
+
+    def setUp(self) -> None:
+        self.cluster, self.leader = cluster, leader = with_lagging_follower()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+        self.installed = cluster.transfers[0].point.last.index
+        leader.write(*numbers(10), seconds=0.5)
+        self.appends_arrive = False
+        cluster.loses = lambda it: it.target == 3 and type(it.message) is AppendRequest and not self.appends_arrive
+        cluster.hold_transfers = False
+        cluster.advance(1.0)
+        self.assertEqual(leader.core.progress()[3].match_index, self.installed)
+
+    def is_log_kept(self) -> bool:
+        self.leader.write(b"x", seconds=0.1)
+        return self.leader.snapshot().last.index > self.leader.core.purged.index
+
+    def test_member_that_is_still_behind_needs_no_second_snapshot(self) -> None:
+        self.cluster.advance(20.0)
+        self.assertTrue(self.is_log_kept())
+        self.appends_arrive = True
+        self.cluster.advance(10.0)
+        self.assertEqual(self.cluster[3].commands, self.leader.commands)
+        self.assertEqual(self.cluster[3].core.purged.index, self.installed)
+
+    def test_log_is_not_kept_once_the_member_has_caught_up(self) -> None:
+        self.appends_arrive = True
+        self.cluster.advance(10.0)
+        self.appends_arrive = False
+        self.assertFalse(self.is_log_kept())
+
+    def test_log_is_not_kept_for_a_member_that_stops_responding(self) -> None:
+        self.cluster.cut({1, 2}, {3})
+        self.cluster.advance(4.0)
+        self.assertFalse(self.is_log_kept())
+
+    def test_log_is_not_kept_for_a_member_that_makes_no_progress(self) -> None:
+        self.cluster.advance(61.0)
+        self.assertFalse(self.is_log_kept())
+
+    def test_log_is_not_kept_if_space_is_short_nor_afterwards(self) -> None:
+        self.assertTrue(self.is_log_kept())
+        last = self.leader.core.last.index
+        self.leader.input("purge", last, needs_space=True)
+        self.assertEqual(self.leader.core.purged.index, last)
+        self.assertFalse(self.is_log_kept())
+
+
 class SnapshotInstallTests(TestCase):
     """How a follower handles a leader's snapshot."""
 

@@ -99,7 +99,7 @@ class ConsensusConfig:
     # The remaining settings are internal, and may change or go at any time. Tests set them by their name with a leading
     # underscore, as an argument and in the table [raft] of a configuration file.
 
-    # Bytes of log that are kept for peers to which a snapshot is being sent.
+    # Bytes of log that are kept for a peer that gets a snapshot, until it has caught up.
     max_pinned_log_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = field(default=_GIB, alias="_max_pinned_log_bytes")
     # From this size on, the next snapshot waits until it is worth its cost, and more of the log is kept behind it.
     large_snapshot_bytes: Annotated[int, Meta(ge=0, le=1 << 50)] = field(

@@ -174,6 +174,8 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
             p.become_probe(request.prev.index + 1)  # it has all entries before these
     elif reply.success:
         p.matched(s.now, reply.match, leader.round)
+        if p.pinned and reply.match >= s.commit_index:
+            p.unpin()
         if current and p.state is ProgressState.PROBE:
             p.become_replicate()
         if reply.match > s.commit_index:
@@ -233,6 +235,7 @@ def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> Non
     if p.state is not ProgressState.SNAPSHOT:
         return
     if last is None:
+        p.unpin()
         p.become_probe(p.next_index, paused=True)  # the log may have the missing entries after all
         return
     if last.index > s.commit_index or s.log.term_at(last.index) not in (None, last.term):

@@ -78,7 +78,7 @@ class Progress:
     departs_at: float = math.inf
     """Once the peer's removal is committed: when it is dropped at the latest."""
     pinned: int = 0
-    """While a snapshot is sent: its index, after which the log must not be purged."""
+    """From the start of a snapshot's transfer until the peer has caught up: the index of the snapshot; otherwise 0."""
     alarmed: bool = False
     """Whether the peer lost acknowledged entries, which excludes it from quorums."""
     full: bool = False
@@ -98,7 +98,6 @@ class Progress:
         self.inflight.clear()
         self.inflight_bytes = 0
         self.reading = False
-        self.pinned = 0
         self.paused |= paused
 
     def become_replicate(self) -> None:
@@ -112,6 +111,10 @@ class Progress:
         self.become_probe(self.next_index)
         self.state = ProgressState.SNAPSHOT
         self.pinned = index
+
+    def unpin(self) -> None:
+        """Keep no more log for the peer, because it has caught up, or the transfer has failed."""
+        self.pinned = 0
 
     def distrust(self, last_index: int) -> None:
         """Forget what the peer has acknowledged, and exclude it from quorums for the rest of the term."""

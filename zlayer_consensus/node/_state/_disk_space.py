@@ -343,7 +343,8 @@ class DiskSpaceMonitor(Part):
                 if not self.full or self.missing_bytes > self._applied.bytes - size:
                     upto = min(upto, kept_from)
             # What stays only because the snapshot is large must not make the disk full.
-            self._driver.purge(max(upto, newest.point.last.index - self._config.max_in_snapshot_log_to_keep))
+            upto = max(upto, newest.point.last.index - self._config.max_in_snapshot_log_to_keep)
+            self._driver.purge(upto, needs_space=True)
 
         def reclaimed(_: None) -> None:
             self._checking = False
