@@ -39,4 +39,5 @@ consensus.setServiceParent(application)
 
 root = Resource()
 root.putChild(b"cluster", consensus.resource())
-strports.service(f"tcp:{9000 + NUMBER}:interface=127.0.0.1", Site(root)).setServiceParent(application)
+site = Site(root, parsePOSTFormSubmission=False)  # parsing a large form would block the node
+strports.service(f"tcp:{9000 + NUMBER}:interface=127.0.0.1", site).setServiceParent(application)

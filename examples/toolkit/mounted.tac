@@ -20,6 +20,12 @@ def network(reactor):
     return zc.HttpNetwork(reactor, token_file="peers.token", tls=ClientTls("authority.pem"))
 
 
+class QuietSite(Site):
+    def log(self, request):
+        if not request.path.startswith(b"/raft/"):
+            super().log(request)
+
+
 application = service.Application("shop")
 consensus = zc.node_service(
     n, members, f"data{n}", stock.application, reactor=reactor, transport=network, exit_on_failure=True
@@ -31,4 +37,4 @@ root.putChild(b"raft", zc.raft_service_resource(consensus.node, token_file="peer
 root.putChild(b"stock", pages(consensus.node))
 # Not one of consensus.dependents, which wait for a leader: the members need this site to elect one.
 endpoint = f"ssl:{7000 + n}:interface=127.0.0.1:privateKey=key.pem:certKey=certificate.pem"
-strports.service(endpoint, Site(root)).setServiceParent(application)
+strports.service(endpoint, QuietSite(root, parsePOSTFormSubmission=False)).setServiceParent(application)

@@ -20,7 +20,7 @@ async def start_node(reactor, n):
     )
     root = Resource()
     root.putChild(b"raft", zc.raft_service_resource(node, token_file="peers.token"))
-    reactor.listenTCP(7000 + n, Site(root), interface="127.0.0.1")
+    reactor.listenTCP(7000 + n, Site(root, parsePOSTFormSubmission=False), interface="127.0.0.1")
     await node.start()
     return node
 

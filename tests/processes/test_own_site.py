@@ -29,6 +29,7 @@ from zlayer_consensus.tls import CertificateAuthority
 pytestmark = pytest.mark.slow
 
 TOKEN = "correct-horse-battery-staple"
+FORM = {"Content-Type": "application/x-www-form-urlencoded"}
 FOR_THE_TEST = """
 import time
 from twisted.internet.task import LoopingCall
@@ -101,9 +102,9 @@ class Sites:
             self.processes[n] = self.run(f"{n}.log", *TWISTD, "--pidfile=", "-ny", "mounted.tac", NODE=str(n))
         wait_for(lambda: all(self.request(n, "GET", "/test")[1].startswith("True") for n in numbers))
 
-    def request(self, n: int, method: str, path: str, body: bytes = b"") -> tuple[int, str]:
+    def request(self, n: int, method: str, path: str, body: bytes = b"", is_form: bool = False) -> tuple[int, str]:
         with closing(HTTPSConnection("localhost", self.ports[n], timeout=TIMEOUT, context=self._tls)) as connection:
-            connection.request(method, path, body)
+            connection.request(method, path, body, FORM if is_form else {})
             response = connection.getresponse()
             return response.status, response.read().decode("latin-1")
 
@@ -114,6 +115,13 @@ class Sites:
         for n in self.processes:
             for method, name in [("GET", "stream"), *(("POST", each) for each in request_limits())]:
                 assert self.request(n, method, f"/raft/{name}")[0] == 401
+
+    def check_large_form_does_not_depose_the_leader(self) -> None:
+        leader = self.leader()
+        term = self.request(leader, "GET", "/test")
+        assert self.request(leader, "POST", "/raft/vote", b"a=%41&" * 2_700_000, is_form=True)[0] == 401
+        assert self.request(leader % 3 + 1, "POST", "/test", b"form") == (200, "1")
+        assert self.request(leader, "GET", "/test") == term
 
     def check_loss_of_the_leader(self) -> None:
         leader = self.leader()
@@ -143,6 +151,14 @@ def test_sites_with_their_own_tls_refuse_visitors_and_survive_the_loss_of_the_le
     assert logs.count("lacks the members' token") == 3
     assert TOKEN not in logs
     assert "Traceback" not in logs
+
+
+def test_site_of_the_example_parses_no_form_and_logs_no_call_of_a_member(sites: Sites) -> None:
+    sites.start(1, 2, 3)
+    sites.check_large_form_does_not_depose_the_leader()
+    logs = "".join(each.read_text() for each in sites.directory.glob("*.log"))
+    assert '"POST /test ' in logs
+    assert '"POST /raft/' not in logs
 
 
 @pytest.mark.parametrize("transport", ["mounted", "stream", "quic"])
@@ -209,7 +225,9 @@ def test_members_behind_the_nginx_of_the_manual_take_large_writes_and_refuse_vis
     sites.run("nginx.txt", str(NGINX), "-p", str(sites.directory), "-c", "main.conf", "-e", "stderr")
     plain = f'endpoint = "tcp:%d:interface=127.0.0.1" % {sites.inner_ports}[n]'
     sites.program = re.sub(r"(?m)^endpoint = .*", plain, sites.program)
+    sites.program = sites.program.replace("parsePOSTFormSubmission=False", "parsePOSTFormSubmission=True")
     sites.start(1, 2, 3)
+    sites.check_large_form_does_not_depose_the_leader()
     sites.check_visitor_is_refused()
     leader = sites.leader()
     term = sites.request(leader, "GET", "/test")

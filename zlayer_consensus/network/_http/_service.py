@@ -42,6 +42,7 @@ def raft_service_resource(
     a loopback address. See :ref:`peer-token`.
 
     In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
+    Create the site with ``parsePOSTFormSubmission=False``, or a visitor's form can block the node; see :ref:`forms`.
     :func:`~zlayer_consensus.network.raft_site` also accepts streams, and does not read bodies that are too large or
     come from a caller that the node refuses.
 
