@@ -16,7 +16,7 @@ CENTURIES_MS = 300 * YEAR_MS
 
 def record(node: Node) -> float:
     """Have a leader append an entry; return its cluster time in seconds."""
-    node.input("propose", [NewEntry(b"x", frees=True)], 0)
+    node.input("propose", [NewEntry(b"x", frees_space=True)], 0)
     return node.core.elapsed_ms / 1000
 
 

@@ -27,7 +27,7 @@ def with_full_disks(*node_ids: int) -> CoreCluster:
 
 def propose_freeing(node: Node, payload: bytes) -> None:
     """Propose a command that frees space."""
-    node.input("propose", [NewEntry(payload, frees=True)], 0)
+    node.input("propose", [NewEntry(payload, frees_space=True)], 0)
 
 
 class FullFollowerTests(TestCase):
@@ -191,7 +191,7 @@ class FullLeaderTests(TestCase):
 
     def test_batch_with_an_ordinary_command_is_refused_whole_when_disks_are_full(self) -> None:
         cluster = with_full_disks(2, 3, 1)
-        effects = cluster[1].input("propose", [NewEntry(b"delete", frees=True), NewEntry(b"put")], 0)
+        effects = cluster[1].input("propose", [NewEntry(b"delete", frees_space=True), NewEntry(b"put")], 0)
         self.assertIsNone(effects.proposed)
 
     def test_new_leader_is_elected_and_serves_reads_when_all_disks_are_full(self) -> None:

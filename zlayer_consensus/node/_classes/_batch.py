@@ -191,7 +191,7 @@ class Batch(Job):
                 kind = EvaluatedKind.CALL if self.calls else EvaluatedKind.TIMER
                 evaluated = Evaluated(kind, checksum, call, outcome, first.changes)
                 payload = (evaluated if outcome else Evaluated(EvaluatedKind.REPETITION, 0, call)).encode()
-                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, first.new.frees)
+                entry = NewEntry(payload, EntryKind.COMMAND, session, sequence, first.new.frees_space)
             if first.outcome:
                 checksum = next_checksum(entry.payload)
             entries.append(entry)

@@ -238,8 +238,8 @@ class Evaluator(Part):
             new = proposal.entry
             decoded += has_check * len(new.payload)
             if proposal.called:  # expired or cancelled
-                proposal.release()
-            elif full and not new.frees:
+                proposal.close()
+            elif full and not new.frees_space:
                 refused.append((proposal, full))
             elif error := self._refusal(proposal):
                 refused.append((proposal, error))

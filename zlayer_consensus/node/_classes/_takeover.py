@@ -68,7 +68,7 @@ class Takeover(Part):
             self._forget()
         else:
             verdict = Evaluated(EvaluatedKind.LAST_PART, self._state.sessions.checksum, VERDICT, bytes(4), changes)
-            self._draft.append([NewEntry(verdict.encode(), frees=True)])
+            self._draft.append([NewEntry(verdict.encode(), frees_space=True)])
 
     def _start_migration(self) -> None:
         names = ", ".join(self._releases.status().pending)
@@ -108,7 +108,7 @@ class Takeover(Part):
             ).encode()
             checksum = next_checksum(payload)
             # Without migrations, it only records the release, which has to lead before commands can free space.
-            yield NewEntry(payload, frees=not names)
+            yield NewEntry(payload, frees_space=not names)
 
     def _append_part(self) -> None:
         """Append one part in each turn of the event loop. The draft is forgotten when the last one is applied."""
@@ -117,7 +117,7 @@ class Takeover(Part):
             self._forget()
         elif (part := next(self._parts, None)) is None:
             pass  # until it is applied
-        elif self._core.full_members and not part.frees:
+        elif self._core.full_members and not part.frees_space:
             self._forget()
         else:
             self._timer.start(0)

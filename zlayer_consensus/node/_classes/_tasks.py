@@ -133,7 +133,7 @@ class Tasks(Part):
         """Return whether an attempt is recorded, and may run. If that is not known, a later check gives it up."""
         since = self._starting_since.setdefault(task.method, self._clock.seconds())
         try:
-            await self._record(NewEntry(task.start(), frees=True))
+            await self._record(NewEntry(task.start(), frees_space=True))
         except ConsensusError:
             await self._lifecycle.sleep(_POLL_SECONDS)
             return False
@@ -179,7 +179,7 @@ class Tasks(Part):
         """Repeat the command until it is applied here. It has no effect a second time."""
         for pause in retry_delays():
             try:
-                await self._record(NewEntry(ending, frees=len(ending) < MAX_FREEING_BYTES // 4))
+                await self._record(NewEntry(ending, frees_space=len(ending) < MAX_FREEING_BYTES // 4))
             except (DomainError, CallFailed):  # its result
                 return
             except ConsensusError:

@@ -25,7 +25,7 @@ _SEARCH_ENTRIES, _SEARCH_BYTES = 1024, 1 << 20
 class ReplayCheck(Part):
     """Withholds the state from reads and snapshots until it has had the expected digest.
 
-    :param released: called when it has.
+    :param on_readable: called when it has.
     """
 
     def __init__(
@@ -35,14 +35,14 @@ class ReplayCheck(Part):
         expected: RecordedDigest | None,
         digests: Digests,
         pauses: ApplyPauses,
-        released: Callable[[], object],
+        on_readable: Callable[[], object],
     ) -> None:
         super().__init__(node)
         self._state = state
         self._expected = expected
         self._digests = digests
         self._pauses = pauses
-        self._released = released
+        self._on_readable = on_readable
         self._checking: Deferred[None] | None = None
         if expected is not None:
             state.why_unreadable = f"it replays its log, and has yet to check its state after entry {expected.entry}"
@@ -62,7 +62,7 @@ class ReplayCheck(Part):
             resume()
         if digest == expected.digest:
             self._expected, self._state.why_unreadable = None, ""
-            self._released()
+            self._on_readable()
         else:
             self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
 
