@@ -29,7 +29,7 @@ from zlayer_consensus import blocking
 from zlayer_consensus.errors import AddressInUse, StorageCorrupt
 from zlayer_consensus.storage import InlineExecutor, IStateMachineStore, RealFileSystem, own_stores
 
-TcpNetwork = runpy.run_path(str(ROOT / "examples" / "lower_level" / "transport.py"))["TcpNetwork"]
+TcpNetwork = runpy.run_path(str(ROOT / "examples" / "toolkit" / "transport.py"))["TcpNetwork"]
 SqliteLogStore = runpy.run_path(str(ROOT / "examples" / "toolkit" / "sqlite_log.py"))["SqliteLogStore"]
 NOTES = function_application(
     list[str](), list.append, name="notes", types=zc.declare_raft_types(str, client_commands=str)

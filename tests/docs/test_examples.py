@@ -51,7 +51,7 @@ def cluster_of(test: SynchronousTestCase, kind: Any) -> NodeCluster:
 
 
 class OwnDatabaseTests(StateMachineContract, SynchronousTestCase):
-    """``examples/lower_level/own_database.py``."""
+    """``examples/toolkit/own_database.py``."""
 
     def make_machine(self) -> Any:
         machine, directory = example("own_database").Accounts(), self.mktemp()

@@ -54,7 +54,7 @@ class ThreeCoresExampleTests(SynchronousTestCase):
     def test_raft_cores_elect_one_leader_and_commit_the_proposed_entry(self) -> None:
         printed = io.StringIO()
         with contextlib.redirect_stdout(printed):
-            names = runpy.run_path(str(EXAMPLES / "lower_level" / "three_cores.py"))
+            names = runpy.run_path(str(EXAMPLES / "toolkit" / "three_cores.py"))
         states = names["states"]
         self.assertEqual(set(states), {1, 2, 3})
         for state in states.values():
@@ -69,7 +69,7 @@ class SimulationExampleTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_seat_application_passes_the_simulator(self) -> None:
         """Three of four runs must pass, because a run in which too little happens does not count as passed."""
-        names = runpy.run_path(str(EXAMPLES / "lower_level" / "simulation.py"))
+        names = runpy.run_path(str(EXAMPLES / "toolkit" / "simulation.py"))
         report = names["simulate"](names["scenario"], seeds=range(1, 5))
         self.assertGreaterEqual(report.verdicts["passed"], 3)
 

@@ -1,4 +1,4 @@
-"""``zconsensus propose`` and ``query``, against a real node with a state machine of the lower level."""
+"""``zconsensus propose`` and ``query``, against a real node with a state machine."""
 
 from __future__ import annotations
 

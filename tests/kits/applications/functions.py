@@ -1,4 +1,4 @@
-"""Applications of the lower level, from a state and a function."""
+"""Applications with a state machine, made from a state and a function."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A rate limiter of the lower level, for the simulator, optionally with a bug edited into version 2."""
+"""A rate limiter as a state machine, for the simulator, optionally with a bug edited into version 2."""
 
 from __future__ import annotations
 

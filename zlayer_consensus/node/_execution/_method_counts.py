@@ -73,7 +73,7 @@ def _formatted(error: BaseException, stack: list[FrameSummary] | None) -> str:
 
 
 class MethodCounts:
-    """The calls since the node's start. For a state machine of the lower level, only live and failed queries count.
+    """The calls since the node's start. For a state machine, only live and failed queries count.
 
     :param replayed: the last index in the log at the start. Failures up to there are no longer news.
     """
