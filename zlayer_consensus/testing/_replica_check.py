@@ -94,13 +94,12 @@ class ReplicaCheck:
                 self.failure = self.failure or f"{what} has changed a frozen instance by force. {_FROZEN_RULE}"
 
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
-        error = change.error
-        shown = repr((error, error.reason, error.details) if isinstance(error, DomainError) else change.result)
-        outcome = (
-            parts_of(error)[0]
-            if isinstance(error, DomainError)
-            else types.response_codec(change.command).encode(change.result)
-        )
+        outcome: object
+        if isinstance(error := change.error, DomainError):
+            outcome, _, details = parts_of(error)  # a dataclass may lack the attributes of its base
+            shown = repr((error, outcome, details))
+        else:
+            outcome, shown = types.response_codec(change.command).encode(change.result), repr(change.result)
         first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
         if outcome != first:
             first_shown, shown = contrast(first_shown, shown)
