@@ -33,7 +33,7 @@ class Program:
     """The example ``embedding.py``, in its own directory and with free ports."""
 
     def __init__(self, directory: str) -> None:
-        text = (EXAMPLES / "embedded" / "embedding.py").read_text(encoding="utf-8")
+        text = (EXAMPLES / "toolkit" / "embedding.py").read_text(encoding="utf-8")
         ports = free_ports(6)
         self.peers, self.clients = ports[:3], ports[3:]
         for shown, taken in (("{7000 + n}", self.peers), ("{8000 + n}", self.clients)):
@@ -41,7 +41,7 @@ class Program:
             text = text.replace(shown, f"{{{taken}[n - 1]}}")
         self.directory = Path(directory)
         (self.directory / "program.py").write_text(text, encoding="utf-8")
-        shutil.copy(EXAMPLES / "embedded" / "counter.py", directory)
+        shutil.copy(EXAMPLES / "toolkit" / "stock.py", directory)
         self.started: list[subprocess.Popen[str]] = []
 
     def start(self, number: int) -> subprocess.Popen[str]:
@@ -62,8 +62,8 @@ class Program:
         return (self.directory / f"log{number}").read_text(encoding="utf-8")
 
     def request(self, number: int, method: str = "GET") -> tuple[int, str]:
-        """Request the counter's page. The status is 0 if the connection fails."""
-        request = urllib.request.Request(f"http://127.0.0.1:{self.clients[number - 1]}/app/", method=method)
+        """Request the page of an item. The status is 0 if the connection fails."""
+        request = urllib.request.Request(f"http://127.0.0.1:{self.clients[number - 1]}/app/apple", method=method)
         try:
             with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()
@@ -90,7 +90,7 @@ class Program:
             process.wait()
 
 
-class ReadmeExampleTests(SynchronousTestCase):
+class EmbeddingExampleTests(SynchronousTestCase):
     def program(self) -> Program:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
@@ -99,7 +99,7 @@ class ReadmeExampleTests(SynchronousTestCase):
         return program
 
     @pytest.mark.slow
-    def test_counter_example_replicates_an_increment_reports_errors_and_stops_cleanly(self) -> None:
+    def test_example_replicates_a_command_reports_errors_and_stops_cleanly(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))
         self.assertEqual(program.request_until_ok(1, "POST"), "1")
@@ -115,7 +115,7 @@ class ReadmeExampleTests(SynchronousTestCase):
             self.assertIn("has stopped", program.log(number).splitlines()[-1])
 
         # A node that has lost its data must not take part, and must log why.
-        shutil.rmtree(program.directory / "counter2")
+        shutil.rmtree(program.directory / "stock2")
         wiped, end = program.start(2), time.monotonic() + TIMEOUT
         while "its data directory is empty" not in program.log(2):
             self.assertLess(time.monotonic(), end, program.log(2))
@@ -139,7 +139,7 @@ class ReadmeExampleTests(SynchronousTestCase):
         self.assertEqual(program.start(4).wait(TIMEOUT), 2)
         self.assertEqual(program.log(4).count("\n"), 1, program.log(4))
         self.assertIn("lacks this node itself (id 4)", program.log(4))
-        self.assertEqual(set(os.listdir(program.directory)) - {"__pycache__"}, {"counter.py", "log4", "program.py"})
+        self.assertEqual(set(os.listdir(program.directory)) - {"__pycache__"}, {"stock.py", "log4", "program.py"})
 
 
 class MainTests(SynchronousTestCase):

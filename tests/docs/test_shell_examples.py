@@ -54,8 +54,8 @@ STOP = '[ -z "$(jobs -p)" ] || { kill $(jobs -p); wait || true; }\n'
 """Stops the running example programs, because they all use the same ports."""
 CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 """Makes an error response a failure of the command."""
-FOURTH = """from embedding import counter, zc
-zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "counter4", counter, join=["127.0.0.1:7001"])"""
+FOURTH = """from embedding import shop, zc
+zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "stock4", shop, join=["127.0.0.1:7001"])"""
 """The node that node.rst adds."""
 BAD_DEPLOY = r"""
 probation() {{ ssh root@10.0.0.1 "sed -i 's/^probation = .*/probation = $1/' /etc/zconsensus/node.toml"; }}
@@ -269,10 +269,10 @@ class DocumentedCommandTests(SynchronousTestCase):
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*/*.{{py,tac}} ."
         fourth = f"""
             {STOP}
-            for n in 1 2 3; do python embedding.py $n >counter$n.log & done
+            for n in 1 2 3; do python embedding.py $n >stock$n.log & done
             zconsensus status --wait --endpoints 127.0.0.1:8001 >/dev/null
             echo '{FOURTH}' >fourth.py
-            python fourth.py >counter4.log &
+            python fourth.py >stock4.log &
             until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
         """
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})

@@ -16,6 +16,7 @@ from twisted.internet.testing import MemoryReactorClock
 from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
+from tests.kits.examples import example
 from zlayer_consensus import aio, blocking, kv, testing
 from zlayer_consensus._util.functions import with_fields_of
 
@@ -159,18 +160,18 @@ MAIN: dict[str, Any] = {
 
 
 def run_example(value: Any, names: dict[str, Any]) -> None:
-    example = doctest.DocTestParser().get_doctest(inspect.getdoc(value) or "", {}, value.__name__, None, None)
-    example.globs = names
+    test = doctest.DocTestParser().get_doctest(inspect.getdoc(value) or "", {}, value.__name__, None, None)
+    test.globs = names
     report: list[str] = []
-    failed, attempted = doctest.DocTestRunner(verbose=False).run(example, out=report.append, clear_globs=False)
+    failed, attempted = doctest.DocTestRunner(verbose=False).run(test, out=report.append, clear_globs=False)
     assert attempted and not failed, "".join(report)
 
 
 @pytest.mark.parametrize("name", MAIN)
 def test_example_of_a_main_callable_runs(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """An example may use ``Cluster``, and the ``Counter`` from that of ``Replicated``. Its ``main`` is run, too."""
+    """An example may use ``Cluster``, ``stock``, and the ``Counter`` of ``Replicated``. Its ``main`` is run, too."""
     module = ModuleType("example")
-    vars(module)["Cluster"] = testing.Cluster
+    vars(module).update(Cluster=testing.Cluster, stock=example("stock"))
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.chdir(tmp_path)
     run_example(zc.Replicated, vars(module))

@@ -124,14 +124,14 @@ def node_service(
     directory's identity. It writes no file, binds no port and starts no thread. Relative paths refer to the current
     directory at this moment.
 
-    In a file for ``twistd``:
+    In a file for ``twistd``, with ``stock.py`` from :doc:`/tutorials/toolkit`:
 
     >>> from twisted.application.service import Application
     >>> from twisted.internet import reactor
     >>> from zlayer_consensus import node_service
     >>> members = {1: "127.0.0.1:7001", 2: "127.0.0.1:7002", 3: "127.0.0.1:7003"}
-    >>> application = Application("counter")
-    >>> node_service(1, members, "data1", Counter, reactor=reactor).setServiceParent(application)
+    >>> application = Application("shop")
+    >>> node_service(1, members, "data1", stock.application, reactor=reactor).setServiceParent(application)
 
     :param node_id: the id of this member.
     :param members: the initial members; the same list at each of them. With ``join``, this node's own entry is enough.
