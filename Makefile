@@ -101,15 +101,16 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests benchmarks)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
+STORE := --scenario tests.testing._coordination:scenario
 CLASSES := --scenario tests.testing._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
-	@$(SIMULATE) --seeds 1..12
+	@$(SIMULATE) $(STORE) --seeds 1..12
 	@$(SIMULATE) $(CLASSES) --seeds 1..4
 
 soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 CLASS_SEEDS=1..5000
-	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
+	@$(BIN)/python -m zlayer_consensus.testing.simulate $(STORE) --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)
 
 promises: venv ## Take an application through deploys, restarts and floods, on all cores: make promises SEEDS=1..200

@@ -19,6 +19,7 @@ from twisted.logger import Logger, capturedLogs
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.testing import _coordination
 from zlayer_consensus.testing import simulate
 from zlayer_consensus.testing.linearizability import Operation
 from zlayer_consensus.testing.linearizability._versioned import VersionedRegister
@@ -62,7 +63,7 @@ class SeedTests(SynchronousTestCase):
 
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
         """Seven short runs are a quick check of the simulator; ``make simulate`` runs many more."""
-        outcomes = [run_seed(seed) for seed in (54, 55, 151, 152, 225, 317, 344)]
+        outcomes = [run_seed(seed, _coordination.scenario) for seed in (54, 55, 151, 152, 225, 317, 344)]
         self.assertEqual([str(outcome) for outcome in outcomes if outcome.failed], [])
         self.assertGreaterEqual(sum(outcome.verdict == "passed" for outcome in outcomes), 4)
         counted = {name for outcome in outcomes for name in outcome.counts}

@@ -44,11 +44,11 @@ from ._checks._evidence import quorum
 from ._checks._quorums import Quorums
 from ._classes._replica import ClassReplica
 from ._clients._workload import Workload
-from ._coordination._coordination import Coordination
 from ._machines._cluster import SimulatedCluster
 from ._machines._host import LATENESS, Host, Process
 from ._machines._traffic import Traffic
 from ._machines._working_time import WorkingTime
+from ._plans._scenario import FurtherClients
 from ._trials import Trials
 
 _ELECTIONS = 20
@@ -106,7 +106,7 @@ class Convergence:
         workload: Workload,
         working: WorkingTime,
         trials: Trials,
-        coordination: Coordination | None,
+        further_clients: FurtherClients | None,
     ) -> None:
         self._context = context
         self._timeline = context.timeline
@@ -119,7 +119,7 @@ class Convergence:
         self._workload = workload
         self._working = working
         self._trials = trials
-        self._coordination = coordination
+        self._further_clients = further_clients
         self._random = Random(f"{context.plan.seed} calm")
         self._slow = 1.0 / (1.0 - max(0.05, context.knobs.drift))
         self._latest = 0.0
@@ -189,8 +189,8 @@ class Convergence:
         """Heal the quorum, and break all other machines permanently."""
         self._context.begin_convergence()
         self._context.timers_held = True
-        if self._coordination is not None:
-            self._coordination.stop()
+        if self._further_clients is not None:
+            self._further_clients.stop()
         self._traffic.disarm()
         link = self._network.default
         link.loss = link.duplicate = link.reply_loss = link.straggle = 0.0
@@ -385,8 +385,8 @@ class Convergence:
         else:
             self._await_tasks()
             self._await_timer()
-            if self._coordination is not None:
-                self._coordination.finish(self._await_timer, {m.node_id for m in self._metrics()}, self._limit())
+            if self._further_clients is not None:
+                self._further_clients.finish(self._await_timer, {m.node_id for m in self._metrics()}, self._limit())
             if self._context.knobs.trial:
                 self._trial()
             else:

@@ -17,7 +17,6 @@ from ._checks._quorums import Quorums
 from ._classes._ledger import ClassLedger
 from ._clients._workload import Workload
 from ._convergence import Convergence
-from ._coordination._coordination import Coordination
 from ._faults._application import ApplicationFaults
 from ._faults._catalogue import Faults
 from ._faults._copies import CopyFaults
@@ -86,7 +85,8 @@ class World:
         cluster = SimulatedCluster(context, hosts, make)
         traffic = Traffic(context, hosts, network, recorder, checker, working)
         workload = Workload(context, scenario, cluster, ledger, checker, working)
-        self._coordination = Coordination(context, cluster, ledger, checker, working) if scenario.coordinates else None
+        further = scenario.further_clients
+        self._further_clients = None if further is None else further(context, cluster, ledger, checker, working)
 
         processes = ProcessFaults(context, cluster, traffic, working)
         links = NetworkFaults(context, cluster, network)
@@ -103,7 +103,7 @@ class World:
         )
         trials = Trials(context, cluster, network, quorums, checker)
         self._convergence = Convergence(
-            context, cluster, network, traffic, quorums, checker, workload, working, trials, self._coordination
+            context, cluster, network, traffic, quorums, checker, workload, working, trials, self._further_clients
         )
 
         timeline.after = self._after
@@ -164,8 +164,8 @@ class World:
         for host in self._cluster.hosts.values():
             host.start()
         self.workload.start()
-        if self._coordination is not None:
-            self._coordination.start()
+        if self._further_clients is not None:
+            self._further_clients.start()
         if not knobs.early_faults:
             # Let the cluster bootstrap without faults. The time that this takes does not depend on the timeouts alone.
             self.timeline.run(60.0, lambda: bool(self.checker.committed))

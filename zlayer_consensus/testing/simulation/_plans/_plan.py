@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import attrs
 
-from ....kv import BLOCK_ITEMS, MIN_TTL
+from ....kv import BLOCK_ITEMS
 from ....node import ChunkSizes
 from ....raft import ConsensusConfig
 
@@ -82,8 +82,8 @@ class Knobs:
     """Whether nodes call each other over streams; otherwise with single requests, which may overtake each other."""
     trial: str = ""
     """The name from :data:`TRIALS` of the trial that ends the run; empty for none."""
-    coordination: bool = False
-    """Whether further clients of the key-value store use leases, watches and locks."""
+    further_clients: bool = False
+    """Whether the run has the scenario's further clients. Only a scenario that has some draws this."""
     migration_bytes: int = _CHUNKS.part_bytes
     method_time: float = 0.0
     """The mean of the seconds that a method of a class takes, and any other work in the threads of its machine."""
@@ -163,23 +163,6 @@ class Knobs:
         """Draw the trial. Bandwidth only affects streams, so other runs have no trial instead."""
         trial = random.choices((*TRIALS, ""), (*TRIALS.values(), 1 - sum(TRIALS.values())))[0]
         return self if trial == "narrow links" and not self.streams else attrs.evolve(self, trial=trial)
-
-    def coordinated(self, random: Random) -> Knobs:
-        """Draw whether clients use leases, watches and locks.
-
-        A run has to outlast a lease, and accept their commands. The client library retries at fixed intervals, which
-        would fill a run with very long timeouts, as would a snapshot after each of the additional entries.
-        """
-        config = self.config
-        fits = self.duration > 1.5 * MIN_TTL and config.election_timeout_min <= 2 and config.max_proposal_bytes >= 1000
-        if not fits or random.random() > 0.8:
-            return self
-        config = attrs.evolve(
-            config,
-            snapshot_logs_since_last=max(10, config.snapshot_logs_since_last),
-            snapshot_bytes_since_last=max(4000, config.snapshot_bytes_since_last),
-        )
-        return attrs.evolve(self, config=config, coordination=True)
 
     def for_class(self, random: Random) -> Knobs:
         """Draw how long methods take. Make room for calls, and for snapshots of a database, which has whole pages."""

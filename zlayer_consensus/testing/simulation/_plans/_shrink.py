@@ -19,7 +19,7 @@ _CALMER: tuple[tuple[str, Any], ...] = (
     ("straggle", 0.0),
     ("streams", False),
     ("trial", ""),
-    ("coordination", False),
+    ("further_clients", False),
     ("slow_methods", 0.0),
     ("drift", 0.0),
     ("wall_clock_jumps", (0.0,)),

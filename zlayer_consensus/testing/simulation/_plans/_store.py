@@ -91,7 +91,7 @@ def plain_command(command: bytes, value: Callable[[bytes], bytes]) -> bytes:
 
 def key_value_store() -> Scenario:
     """Return the scenario that is simulated by default: the key-value store."""
-    return _StoreScenario()
+    return StoreScenario()
 
 
 def _application(history_changes: int, version: int) -> Application:
@@ -99,7 +99,7 @@ def _application(history_changes: int, version: int) -> Application:
     return Application(machine, name="kv", types=TYPES, version=version, command_version=_command_version)
 
 
-class _StoreScenario(Scenario):
+class StoreScenario(Scenario):
     """The key-value store, with clients that build on earlier results and follow the settings of the run.
 
     :param history_changes: the length of the store's history.
@@ -116,17 +116,7 @@ class _StoreScenario(Scenario):
 
     def plan(self, seed: int) -> Plan:
         """Draw a plan, which has an upgrade only by chance: it is one fault among many."""
-        plan = Plan.draw(seed)
-        return plan.evolve(knobs=plan.knobs.coordinated(Random(f"{seed} use of coordination")))
-
-    def for_plan(self, plan: Plan) -> Scenario:
-        """For coordination, return a store with a short history."""
-        if not plan.knobs.coordination:
-            return self
-        history_changes = Random(f"{plan.seed} history").choice((3, 10, 30, 1000))
-        scenario = _StoreScenario(history_changes)
-        scenario.model, scenario.coordinates = self.model, True
-        return scenario
+        return Plan.draw(seed)
 
     def actions(self, plan: Plan, version: Callable[[], int]) -> Callable[[Random, int], Action]:
         """See :meth:`Scenario.actions`."""

@@ -10,15 +10,16 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from ....errors import ConsensusError
-from ....kv import MIN_TTL, TYPES, Command, Compact, Delete, Grant, KeepAlive, Put, Revoke, TimeToLive, Txn
-from ....storage import ApplyContext
-from .._base._context import Context
-from .._base._time import ProcessClock
-from .._checks._checker import Checker
-from .._checks._ledger import Ledger
-from .._machines._cluster import SimulatedCluster
-from .._machines._working_time import WorkingTime
+from zlayer_consensus.errors import ConsensusError
+from zlayer_consensus.kv import MIN_TTL, TYPES, Command, Compact, Delete, Grant, KeepAlive, Put, Revoke, TimeToLive, Txn
+from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.testing.simulation._base._context import Context
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._checks._checker import Checker
+from zlayer_consensus.testing.simulation._checks._ledger import Ledger
+from zlayer_consensus.testing.simulation._machines._cluster import SimulatedCluster
+from zlayer_consensus.testing.simulation._machines._working_time import WorkingTime
+
 from ._client import SimulatedClient, write_and_read
 from ._gateway import Connection, Gateway
 from ._http import Sites
@@ -34,7 +35,7 @@ _WATCHES = 4
 
 
 class Coordination:
-    """The clients of the store's leases, watches and locks.
+    """The clients of the store's leases, watches and locks. The simulator runs them as its ``FurtherClients``.
 
     :param ledger: reports the committed commands.
     :param checker: records violations.

@@ -7,11 +7,12 @@ from random import Random
 
 from twisted.internet.task import deferLater
 
-from ....errors import ConsensusError
-from ....kv import BaseKeyValueClient, Command, Delete, Event, KeyValue, Lock, Put, Revoke, Txn
-from .._base._context import Context
-from .._base._time import ProcessClock
-from .._checks._checker import Checker
+from zlayer_consensus.errors import ConsensusError
+from zlayer_consensus.kv import BaseKeyValueClient, Command, Delete, Event, KeyValue, Lock, Put, Revoke, Txn
+from zlayer_consensus.testing.simulation._base._context import Context
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._checks._checker import Checker
+
 from ._reference import Reference
 
 _NAME = b"locks/only"

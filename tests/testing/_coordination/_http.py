@@ -13,12 +13,13 @@ from twisted.web.client import URI, Agent, HTTPConnectionPool
 from twisted.web.iweb import IAgent, IAgentEndpointFactory
 from zope.interface import implementer
 
-from ...._http import LimitedSite
-from ....kv import APPLICATION
-from ..._connections import Medium, Socket
-from ..._sites import CLIENT, Endpoint, HttpSocket, client_site
-from .._base._time import ProcessClock
-from .._machines._host import Process
+from zlayer_consensus._http import LimitedSite
+from zlayer_consensus.kv import APPLICATION
+from zlayer_consensus.testing._connections import Medium, Socket
+from zlayer_consensus.testing._sites import CLIENT, Endpoint, HttpSocket, client_site
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._machines._host import Process
+
 from ._gateway import Gateway
 
 

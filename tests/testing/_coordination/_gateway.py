@@ -9,16 +9,17 @@ from typing import Any, TypeVar
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
-from ...._access.rights import ANYBODY
-from ....errors import ConsensusError, DomainError, NotLeader, OutcomeUnknown
-from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
-from ....node import Applied
-from .._base._context import Context
-from .._base._time import ProcessClock
-from .._checks._ledger import Ledger
-from .._machines._cluster import SimulatedCluster
-from .._machines._host import Host, Process
-from .._machines._working_time import WorkingTime
+from zlayer_consensus._access.rights import ANYBODY
+from zlayer_consensus.errors import ConsensusError, DomainError, NotLeader, OutcomeUnknown
+from zlayer_consensus.kv import TYPES, Command, Grant, KeepAlive, KeyValueService, LeaseResult, Result, encode
+from zlayer_consensus.node import Applied
+from zlayer_consensus.testing.simulation._base._context import Context
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._checks._ledger import Ledger
+from zlayer_consensus.testing.simulation._machines._cluster import SimulatedCluster
+from zlayer_consensus.testing.simulation._machines._host import Host, Process
+from zlayer_consensus.testing.simulation._machines._working_time import WorkingTime
+
 from ._reference import Reference
 
 _T = TypeVar("_T")

@@ -7,8 +7,8 @@ from typing import Any
 
 import attrs
 
-from ....errors import DomainError
-from ....kv import (
+from zlayer_consensus.errors import DomainError
+from zlayer_consensus.kv import (
     Compact,
     Delete,
     Event,
@@ -24,9 +24,9 @@ from ....kv import (
     decode,
     decode_result,
 )
-from ....storage import ApplyContext
-from .._checks._checker import Checker
-from .._plans._store import plain_command
+from zlayer_consensus.storage import ApplyContext
+from zlayer_consensus.testing.simulation._checks._checker import Checker
+from zlayer_consensus.testing.simulation._plans._store import plain_command
 
 
 def in_range(key: bytes, start: bytes, range_end: bytes) -> bool:

@@ -10,11 +10,12 @@ from random import Random
 
 from twisted.internet.task import deferLater
 
-from ....errors import ConsensusError, DomainError
-from ....kv import TYPES, Command, Grant, KeepAlive, KeyValueClient, LeaseResult, Result, encode
-from .._base._context import Context
-from .._base._time import ProcessClock
-from .._checks._checker import Checker
+from zlayer_consensus.errors import ConsensusError, DomainError
+from zlayer_consensus.kv import TYPES, Command, Grant, KeepAlive, KeyValueClient, LeaseResult, Result, encode
+from zlayer_consensus.testing.simulation._base._context import Context
+from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._checks._checker import Checker
+
 from ._gateway import Gateway
 from ._http import Link, Sites
 from ._reference import Reference

@@ -7,13 +7,23 @@ from random import Random
 from twisted.internet.defer import CancelledError
 from twisted.internet.task import deferLater
 
-from ...._access.rights import ANYBODY
-from ....errors import ConsensusError, DomainError, RequestRefused
-from ....kv import TO_THE_END, BaseKeyValueClient, Changes, Event, KeyValueService, Watch, Watcher, prefix_end
-from ..._difference import short
-from .._base._context import Context
-from .._checks._checker import Checker
-from .._machines._host import Process
+from zlayer_consensus._access.rights import ANYBODY
+from zlayer_consensus.errors import ConsensusError, DomainError, RequestRefused
+from zlayer_consensus.kv import (
+    TO_THE_END,
+    BaseKeyValueClient,
+    Changes,
+    Event,
+    KeyValueService,
+    Watch,
+    Watcher,
+    prefix_end,
+)
+from zlayer_consensus.testing._difference import short
+from zlayer_consensus.testing.simulation._base._context import Context
+from zlayer_consensus.testing.simulation._checks._checker import Checker
+from zlayer_consensus.testing.simulation._machines._host import Process
+
 from ._reference import Reference, in_range
 
 _RANGES = (

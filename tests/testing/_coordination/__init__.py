@@ -1,0 +1,11 @@
+"""Simulates the key-value store with further clients, which use its leases, watches and locks.
+
+- ``_scenario``: decides which runs have these clients.
+- ``_coordination``, ``_client``, ``_gateway``, ``_http``: the clients, and their ways to the nodes.
+- ``_reference``, ``_locks``, ``_watches``: the model, and the checks against it.
+"""
+
+from ._scenario import CoordinationScenario
+
+scenario = CoordinationScenario()
+"""What ``make simulate`` and ``make soak`` run, and ``make mutants`` unless a patch names another scenario."""
