@@ -1,6 +1,9 @@
-"""Chooses how commands are executed. No other module of the node knows the kind of its application.
+"""Chooses how commands are executed: by the processor for a state machine, or by that for a class.
 
-The code for classes is imported only when it is needed, so a node with a state machine never loads it.
+No other module of the node imports a processor. That for classes, in ``_classes``, is imported only when it is needed.
+Two modules that serve only classes are loaded in every node. ``_evaluating_machine`` has the interface by which this
+module recognizes the machine of a class. Every query passes through ``_forwarded_queries``, which forwards none for
+a state machine.
 """
 
 from __future__ import annotations
