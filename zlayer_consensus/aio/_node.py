@@ -130,7 +130,17 @@ class Node(BaseNode[Request, Response, State], Calls[Request, Response], MemberC
     async def wait_until(self, condition: Callable[[State], _T | None], /, *, timeout: float | None = None) -> _T: ...
 
     async def wait_until(self, condition: Any, /, *, timeout: float | None = None) -> Any:
-        """Return the first true result of a query; see :meth:`zlayer_consensus.node.ConsensusNode.wait_until`."""
+        """Wait until a query has a true result, and return that result. See :ref:`waiting`.
+
+        The wait goes on while the cluster is unavailable. The other errors are those of :meth:`query`.
+
+        :param condition: a query, which is linearizable. For a state machine, it can also be a function
+            ``condition(state)``, which must not block or change the state. The node's thread calls that with the local
+            state, which may be stale: now, and after each change. Its result is copied, and its exception is raised.
+        :param timeout: seconds; by default there is no limit. With 0, the condition is tested once.
+        :raises DeadlineExceeded: if the result was not true in time, or could not be read.
+        :raises NodeStopped: if the node has stopped.
+        """
         return await self._reactor.acall(self._wait_until(condition, timeout))
 
     @with_fields_of(ConsensusNode.backup)

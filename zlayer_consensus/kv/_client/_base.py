@@ -116,6 +116,11 @@ class BaseKeyValueClient(ABC):
         """Iterate over the keys that start with ``prefix``, from ``start`` up to but not including ``end``, in pages.
 
         All are read as of ``revision``; 0 is the newest. With ``stale``, they come from a member's local state.
+        Each page is read with :meth:`range`, within the client's ``timeout``, and the iteration raises its errors.
+
+        :raises DomainError: with the reason ``compacted`` or ``future_revision``, if the store lacks the revision. A
+            slow scan gets the first one, too, once the store's history no longer reaches back to its first page.
+        :raises RuntimeError: if you go on after an error or a cancelled wait. Start a new scan instead.
         """
         return self._backend.scan(prefix, start=start, end=end, revision=revision, stale=stale)
 

@@ -110,9 +110,9 @@ class HttpNetwork:
         their traffic. Otherwise such calls fail.
     :param wan: for long links, together with ``profile = "wan"``; see :doc:`/howto/regions`. Connections ask for BBR as
         their congestion control. If the system refuses, that is logged once, and they use its default.
-    :param agent_factory: returns the agent for a kind of traffic (``control``, ``append``, ``snapshot``, ``forward``,
-        ``probe``),
-        instead of the default with a connection pool.
+    :param agent_factory: ``agent_factory(kind)`` returns the agent for a kind of traffic, instead of the default with a
+        connection pool. The kinds are ``control``, ``append``, ``snapshot``, ``forward``, ``query`` and ``probe``. It
+        is called when a kind is first needed, and may be called for the same kind again.
     :raises ConfigError: if ``token_file`` cannot be used.
     """
 
