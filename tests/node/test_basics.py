@@ -103,7 +103,7 @@ class ProposeTests(NodeTestCase):
     def test_oversized_proposal_is_refused(self) -> None:
         """The error has the size and the limit (A-28)."""
         error = self.cluster.error(self.leader.propose(["set", "a", "x" * (5 << 20)]), ProposalTooLarge)
-        self.assertEqual(error.limit, 1544 << 10)
+        self.assertEqual(error.limit, 1544 << 10)  # the default of max_proposal_bytes
         self.assertGreater(error.size, 5 << 20)
 
     def test_unencodable_command_is_refused_without_appending_an_entry(self) -> None:
@@ -365,9 +365,9 @@ class WallClockTests(NodeTestCase):
         restarted = cluster.make(node_id)
         cluster.result(cluster.leader().transfer_leadership(node_id))
         started = cluster.clock.seconds()
-        granted_ms = cluster.result(restarted.propose(["time"]))[2]
+        _, _, granted_ms = cluster.result(restarted.propose(["time"]))
         cluster.result(restarted.transfer_leadership())
-        now_ms = cluster.result(cluster.leader().propose(["time"]))[2]
+        _, _, now_ms = cluster.result(cluster.leader().propose(["time"]))
         self.assertLessEqual(now_ms - granted_ms, (cluster.clock.seconds() - started) * 1000 + 1)
 
     def test_elapsed_time_does_not_come_from_wall_clock_of_reactor(self) -> None:
@@ -388,6 +388,7 @@ class WallClockTests(NodeTestCase):
         wall.pump([0.1] * 1000)
         proposal = node.propose(["time"])
         wall.pump([0.1] * 3)
-        self.assertLess(self.successResultOf(proposal)[2], 90_000)
+        _, _, elapsed_ms = self.successResultOf(proposal)
+        self.assertLess(elapsed_ms, 90_000)  # the wall clock has advanced by 100 s
         _ = node.shutdown()
         wall.pump([1.0] * 10)

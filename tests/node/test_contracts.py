@@ -62,7 +62,7 @@ class ContractTestCase(SynchronousTestCase):
         self.cluster.result(propose_all(node, [["set", key, value] for key in keys]))
 
     def assert_waits_for(self, node: ConsensusNode, method: str) -> None:
-        self.cluster.run(55.0, step=0.5)
+        self.cluster.run(55.0, step=0.5)  # a wait is reported after a minute
         self.assertNotIn(f"waiting for {method}", failing_tasks(node))
         self.cluster.run(30.0, step=0.5)
         self.assertIn(f"has been waiting for {method}", failing_tasks(node)[f"waiting for {method}"])
@@ -194,7 +194,7 @@ class MachineTests(ContractTestCase):
             store = MemStateMachine(machine_with(snapshot=partial(snapshot, first)))
             self.cluster.make_machine = lambda store=store: store  # type: ignore[misc]
             taken = (node := self.cluster.bootstrap(1)).snapshot()
-            self.cluster.run(85.0, step=0.5)
+            self.cluster.run(85.0, step=0.5)  # a wait is reported after a minute
             self.assertEqual("waiting for Own.snapshot" in failing_tasks(node), is_reported)
             self.cluster.run(90.0, step=0.5)
             self.successResultOf(taken)
@@ -259,7 +259,7 @@ class MachineTests(ContractTestCase):
     def test_restore_that_never_ends_is_logged_during_the_start(self) -> None:
         lines, waiting = log_lines(self), Deferred[None]()
         started = self.start_with(lambda *_: waiting)
-        self.cluster.run(75.0, step=0.5)
+        self.cluster.run(75.0, step=0.5)  # a wait is reported after a minute
         self.assertIn("has been waiting for Own.restore", "".join(lines))
         waiting.callback(None)
         self.assertIn("Own.restore did not read it to the end", str(self.cluster.error(started, StorageCorrupt)))

@@ -166,9 +166,9 @@ class PowerFailureTests(SynchronousTestCase):
             cluster.result(node.propose(command))
             acknowledged += 1
         disk.before = None
-        self.assertGreater(node.metrics().purged, 20)
+        self.assertGreater(node.metrics().purged, 20, "most of the 30 commands should be only in snapshots")
         cluster.stop(1)
-        self.assertGreater(sum("/snap" in what for _, _, what in left), 40)
+        self.assertGreater(sum("/snap" in what for _, _, what in left), 40, "many failures should hit a snapshot")
         for after, known, what in left:
             cluster.disks[1] = after
             again = cluster.make(1)
@@ -200,7 +200,7 @@ class PowerFailureTests(SynchronousTestCase):
         cluster.settle()
         self.assertEqual(cluster.states(), [chained(commands)] * 3)
         self.assertGreater(len(led), 1)
-        self.assertGreater(cluster.leader().metrics().purged, 60)
+        self.assertGreater(cluster.leader().metrics().purged, 60, "most of the 90 commands should be only in snapshots")
 
     def test_cluster_keeps_terms_and_data_when_all_nodes_lose_power(self) -> None:
         """No node may forget its term or an acknowledged command (J-01, J-80)."""
@@ -212,7 +212,7 @@ class PowerFailureTests(SynchronousTestCase):
             cluster.power_failure(*IDS)
             for node_id in IDS:
                 self.assertGreaterEqual(cluster.make(node_id).metrics().term, terms[node_id])
-        self.assertEqual(cluster.result(cluster.leader().propose(["add", "n", 0])), 210)
+        self.assertEqual(cluster.result(cluster.leader().propose(["add", "n", 0])), 3 * 70)
 
 
 class DamageTests(SynchronousTestCase):
@@ -244,7 +244,8 @@ class DamageTests(SynchronousTestCase):
         wal = [path for path, _ in disk.files() if path.endswith(".seg")]
         data = disk.read(wal[-1], 0, disk.size(wal[-1]))
         used = len(data.rstrip(b"\0"))
-        at = next(n for n in range((4096 + used) // 2, used) if data[n])
+        header_bytes = 4096
+        at = next(n for n in range((header_bytes + used) // 2, used) if data[n])
         disk.corrupt(wal[-1], at, bytes([data[at] ^ 4]))
         before = [disk.read(each, 0, disk.size(each)) for each in wal]
         with self.assertRaises(StorageCorrupt):
@@ -255,7 +256,7 @@ class DamageTests(SynchronousTestCase):
         leader = cluster.leader()
         term = leader.metrics().term
         last = leader.metrics().last
-        vote = VoteRequest(term + 1, LogId(last.term, last.index), 1, False, True)
+        vote = VoteRequest(term + 1, LogId(last.term, last.index), campaign=1, pre_vote=False, transfer=True)
         self.failureResultOf(damaged.raft_service.handle(envelope_from(leader, damaged), vote), NodeStopped)
         cluster.run(10.0)
         cluster.propose(numbered(41, 50))
@@ -328,7 +329,7 @@ class RestoredBackupTests(SynchronousTestCase):
         cluster.make(other)
         cluster.leader()
         cluster.settle()
-        self.assertEqual([state["count"] for state in cluster.states()], [31] * 3)
+        self.assertEqual([state["count"] for state in cluster.states()], [30 + 1] * 3)  # with the last proposal
 
 
 @implementer(IExecutor)
@@ -382,7 +383,7 @@ class SnapshotPositionTests(SynchronousTestCase):
         again = cluster.make(1, machine=machine(ChunkedMachine()))
         cluster.leader()
         cluster.settle()
-        self.assertEqual([again.machine.state[key] for key in keys], [6] * len(keys))
+        self.assertEqual([again.machine.state[key] for key in keys], [1 + 5] * len(keys))
 
 
 class SlowDiskTests(SynchronousTestCase):

@@ -138,4 +138,5 @@ class HighLatencyLinkTests(SynchronousTestCase):
         cluster = NodeCluster(self, profile="wan")
         leader = cluster.bootstrap(1, 2, 3)
         cluster.isolate(leader)
-        self.assertIn("within 40 s", str(cluster.error(leader.propose(LARGE, retry=False), OutcomeUnknown, 50)))
+        # The profile multiplies the default of 10 s by four.
+        self.assertIn("within 40 s", str(cluster.error(leader.propose(LARGE, retry=False), OutcomeUnknown, seconds=50)))

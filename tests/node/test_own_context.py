@@ -168,6 +168,7 @@ class OwnContextTests(SynchronousTestCase):
             cluster.run(5.0)
 
         copy_context().run(drive)
+        # That is the number of different names that this test and Recording record: each function has been called.
         self.assertEqual(len(seen), 16, sorted(seen))
         self.assertEqual(dict(seen), {name: {("0.12", "nobody")} for name in seen})
 

@@ -478,7 +478,7 @@ class StopTests(SynchronousTestCase):
         self.assertLess(cluster.clock.seconds() - started, 1.0)
         rest = [node_id for node_id in cluster.nodes if node_id != leader.node_id]
         new = cluster.leader(rest)
-        self.assertLess(cluster.clock.seconds() - started, 1.5)
+        self.assertLess(cluster.clock.seconds() - started, leader._node.config.election_timeout_min)
         self.assertEqual(new.machine.state, {"a": 1})
 
     def test_shutdown_does_not_wait_for_members_that_stop_too(self) -> None:

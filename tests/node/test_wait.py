@@ -111,12 +111,14 @@ class DeadlineTests(SynchronousTestCase):
         while len(ended) < 20 and not all(item.called for item in items):
             turn(self.clock)
             ended.append(sum(bool(item.called) for item in items))
-        self.assertEqual(ended, [*range(7, 100, 7), 100])
+        per_turn = 7  # with the seventh callback, a turn has lasted longer than its 10 ms
+        self.assertEqual(ended, [*range(per_turn, 100, per_turn), 100])
 
     def test_completed_operations_are_released_before_their_deadlines(self) -> None:
         """Keeping completed operations until their deadlines would make memory grow with the request rate."""
         for usual in (True, False):
             for _ in range(3000):
                 self.item(10.0, usual).callback(None)
+        # Of the 3,000 calls in each, the queue keeps almost none. The heap is cleaned whenever it has a few hundred.
         self.assertLess(len(self.deadlines._in_order), 10)
         self.assertLess(len(self.deadlines._others), 600)

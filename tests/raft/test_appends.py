@@ -37,14 +37,16 @@ class LogMatchingTests(TestCase):
         self.assertFalse(cluster.send_request(1, 2, append(3, (3, 4), 3, stream=1)).success)
         self.assertEqual(terms(cluster, 1), [1, 1, 2])
         reply = cluster.send_request(1, 2, append(3, (2, 4), 3, 3, stream=2))
+        # Index 1 has the configuration, so the three old commands and the two new ones end at index 6.
         self.assertEqual((reply.success, reply.match, terms(cluster, 1)), (True, 6, [1, 1, 2, 3, 3]))
 
     def test_duplicate_or_older_append_does_not_truncate_the_log(self) -> None:
         """Only a conflict may shorten the log (H-22)."""
         cluster = CoreCluster(3)
         longer = append(1, (0, 1), 1, 1, 1)
-        self.assertEqual(cluster.send_request(1, 2, longer).match, 4)
-        self.assertEqual(cluster.send_request(1, 2, longer).match, 4)
+        last_index = CONFIG.index + len(longer.entries)
+        self.assertEqual(cluster.send_request(1, 2, longer).match, last_index)
+        self.assertEqual(cluster.send_request(1, 2, longer).match, last_index)
         self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1), 1)).match, 2)
         self.assertEqual(cluster.send_request(1, 2, append(1, (0, 1))).match, 1)
         self.assertEqual(terms(cluster, 1), [1, 1, 1])
@@ -66,30 +68,37 @@ class LogMatchingTests(TestCase):
             (Entry.make(3, 2, EntryKind.CONFIG, cluster.membership.encode()), entry(2, 4)),
         ):
             with self.assertRaises(InvalidMessage):
-                cluster[1].core.request("token", 2, AppendRequest(3, 0, 0, LogId(1, 2), entries, 0), cluster.now)
+                cluster[1].core.request(
+                    "token",
+                    2,
+                    AppendRequest(term=3, stream=0, seq=0, prev=LogId(1, 2), entries=entries, commit=0),
+                    cluster.now,
+                )
         for prev in (LogId(0, -1), LogId(-1, 1), LogId(4, 2)):
             with self.assertRaises(InvalidMessage):
-                cluster[1].core.request("token", 2, AppendRequest(3, 0, 0, prev, (), 0), cluster.now)
+                cluster[1].core.request(
+                    "token", 2, AppendRequest(term=3, stream=0, seq=0, prev=prev, entries=(), commit=0), cluster.now
+                )
         self.assertEqual((terms(cluster, 1), cluster[1].core.term, cluster[1].core.leader_id), ([1], 1, None))
 
     def test_follower_commits_only_entries_verified_by_an_append(self) -> None:
         """Later entries may come from a deposed leader, so neither an append nor a heartbeat commits them (H-24)."""
         cluster = CoreCluster(3, logs={1: [1, 1, 1, 1]})
-        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 1))
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=5, round=1))
         self.assertEqual(cluster[1].core.commit_index, 0)
         cluster.send_request(1, 2, append(2, (1, 2), 1, commit=5))
         self.assertEqual(cluster[1].core.commit_index, 3)
-        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 2))
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=5, round=2))
         self.assertEqual(cluster[1].core.commit_index, 3)
         cluster.send_request(1, 2, append(2, (1, 3), 1, seq=1))
-        cluster.send_request(1, 2, HeartbeatRequest(2, 5, 3))
-        self.assertEqual(cluster[1].core.commit_index, 4)
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=5, round=3))
+        self.assertEqual(cluster[1].core.commit_index, 4)  # the last index that an append has verified
 
     def test_follower_does_not_commit_entries_verified_only_by_the_previous_leader(self) -> None:
         """The new leader may have other entries at those indexes, so its heartbeat cannot commit them (H-24)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, append(1, (0, 1), 1, 1))
-        cluster.send_request(1, 3, HeartbeatRequest(2, 3, 1))
+        cluster.send_request(1, 3, HeartbeatRequest(term=2, commit=3, round=1))
         self.assertEqual(cluster[1].core.commit_index, 0)
 
     def test_append_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
@@ -112,7 +121,7 @@ class LogMatchingTests(TestCase):
             sent = [0, 1, 1, 1, 1, 2][prev[1] :]
             if prev == (0, 0):
                 head = (cluster.nodes[2].disk.durable.entries[0],)
-                request = AppendRequest(2, 1, 0, LogId(0, 0), head, 5)
+                request = AppendRequest(term=2, stream=1, seq=0, prev=LogId(0, 0), entries=head, commit=5)
                 self.assertEqual(cluster.send_request(1, 2, request).match, 1)
                 continue
             reply = cluster.send_request(1, 2, append(2, prev, *sent, stream=2 + prev[1]))
@@ -124,6 +133,7 @@ class LogMatchingTests(TestCase):
     def test_conflict_hint_skips_whole_terms(self) -> None:
         """The hint is a position in the follower's log at which the two logs may agree (§5.3)."""
         cluster = CoreCluster(3, logs={1: [1, 1, 3, 3, 3]})
+        # The log has term 1 at the indexes 2 and 3, and term 3 at 4 to 6.
         self.assertEqual(cluster.send_request(1, 2, append(5, (4, 20))).conflict, LogId(3, 6))
         self.assertEqual(cluster.send_request(1, 2, append(5, (4, 5), stream=1)).conflict, LogId(3, 5))
         self.assertEqual(cluster.send_request(1, 2, append(5, (2, 5), stream=2)).conflict, LogId(1, 3))
@@ -175,7 +185,8 @@ class AppendOrderTests(TestCase):
         self.assertEqual(cluster[1].waiting, {})
         replies = [envelope.message for envelope in cluster.sent(AppendReply)]
         self.assertEqual([(reply.seq, reply.success) for reply in replies], [(2, False), (3, False)])
-        self.assertEqual(cluster.send_request(1, 2, append(1, (1, 2), 1, 1, 1, stream=1)).match, 5)
+        # Three entries follow index 2.
+        self.assertEqual(cluster.send_request(1, 2, append(1, (1, 2), 1, 1, 1, stream=1)).match, 2 + 3)
 
     def test_new_stream_releases_appends_held_for_the_old_stream(self) -> None:
         """When the leader starts a new stream, the held appends get their replies at once."""
@@ -197,7 +208,7 @@ class AppendOrderTests(TestCase):
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, append(1, (0, 1), 1, seq=0))
         cluster.send_request(1, 2, append(1, (1, 3), 1, seq=2))
-        cluster.send_request(1, 3, HeartbeatRequest(2, 0, 1))
+        cluster.send_request(1, 3, HeartbeatRequest(term=2, commit=0, round=1))
         self.assertEqual(cluster[1].waiting, {})
         reply = cluster.sent(AppendReply, target=2)[0].message
         self.assertEqual((reply.success, reply.term, reply.seq), (False, 2, 2))
@@ -217,7 +228,7 @@ class AppendOrderTests(TestCase):
         cluster = CoreCluster(3, _max_inflight_appends=4)
         for seq in range(1, 40):
             cluster.send_request(1, 2, append(1, (1, 1 + seq), 1, seq=seq))
-        self.assertLessEqual(len(cluster[1].waiting), 8)
+        self.assertLessEqual(len(cluster[1].waiting), 2 * cluster.config.max_inflight_appends)
 
     def test_duplicate_of_a_held_append_gets_its_own_reply(self) -> None:
         """Neither copy is left waiting for a reply (H-22)."""
@@ -255,11 +266,11 @@ class WriteCompletionTests(TestCase):
     def test_heartbeat_reply_waits_for_a_term_write_but_not_for_entry_writes(self) -> None:
         """A slow disk must not delay heartbeats, but a new term must be durable first (S-21, J-34, H-01)."""
         cluster = CoreCluster(3)
-        cluster.send_request(1, 2, HeartbeatRequest(1, 0, 1))
+        cluster.send_request(1, 2, HeartbeatRequest(term=1, commit=0, round=1))
         cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False)
-        reply = cluster.send_request(1, 2, HeartbeatRequest(1, 0, 2), sync=False)
+        reply = cluster.send_request(1, 2, HeartbeatRequest(term=1, commit=0, round=2), sync=False)
         self.assertEqual((reply.round, reply.last_index), (2, 1))
-        self.assertIsNone(cluster.send_request(1, 3, HeartbeatRequest(2, 0, 1), sync=False))
+        self.assertIsNone(cluster.send_request(1, 3, HeartbeatRequest(term=2, commit=0, round=1), sync=False))
 
     def test_duplicate_append_is_acknowledged_when_the_original_is_durable(self) -> None:
         """An append that adds nothing still waits for the write that it relies on (H-01)."""
@@ -278,6 +289,7 @@ class WriteCompletionTests(TestCase):
         self.assertEqual(cluster[1].core.durable, 2)
         self.assertEqual(cluster.sent(AppendReply, target=3), [])
         cluster[1].sync(1)
+        # The second write has the entries 3 and 4.
         self.assertEqual((cluster[1].core.durable, len(cluster.sent(AppendReply, target=3))), (4, 1))
 
     def test_rewritten_entry_is_durable_only_after_its_last_write(self) -> None:
@@ -313,6 +325,7 @@ class WriteCompletionTests(TestCase):
             cluster.send_request(1, 2, append(1, (1 if index > 1 else 0, index), 1, seq=index - 1), sync=False)
         writes = list(cluster[1].disk.pending)
         cluster[1].sync(3)
+        # The three completed writes have the entries 2 to 4.
         self.assertEqual((cluster[1].core.durable, len(cluster.sent(AppendReply))), (4, 3))
         for write in writes[:3]:
             cluster[1].input("persisted", write.seq, write.last)

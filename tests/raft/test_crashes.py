@@ -121,7 +121,7 @@ class CrashTests(TestCase):
     def test_cluster_recovers_from_a_crash_at_any_point_of_an_election_or_write(self) -> None:
         """Each node crashes in turn, with none, one or all of its pending writes on disk (H-01, J-01)."""
         events = self.play(short_script, 0, 1, 0)
-        self.assertGreater(events, 60)
+        self.assertGreater(events, 60, "the script is too short to show much")
         for at in range(1, events + 1):
             for victim in (1, 2, 3):
                 self.play(short_script, at, victim, (0, 1, -1)[(at + victim) % 3])
@@ -130,7 +130,7 @@ class CrashTests(TestCase):
     def test_cluster_recovers_from_crashes_during_snapshots_and_membership_changes(self) -> None:
         """A node crashes before every fifth event of the script, which also transfers leadership (H-35, H-43, H-66)."""
         events = self.play(long_script, 0, 1, 0)
-        self.assertGreater(events, 300)
+        self.assertGreater(events, 300, "the script is too short to show much")
         for at in range(1, events + 1, 5):
             self.play(long_script, at, 1 + at % 4, at % 3 - 1)
 
@@ -143,17 +143,17 @@ class InvariantCheckTests(TestCase):
         cluster[1].hold_disk = True
         cluster[1].waiting[1] = None
         cluster._tokens = 1
-        cluster[1].input("request", 1, 2, VoteRequest(1, LogId(0, 1), 1))
+        cluster[1].input("request", 1, 2, VoteRequest(term=1, last=LogId(0, 1), campaign=1))
         write = cluster[1].disk.pending.pop()
         with self.assertRaisesRegex(AssertionError, "may forget"):
             cluster[1].input("persisted", write.seq, write.last)
 
     def test_invariant_check_detects_a_second_vote_on_disk(self) -> None:
         cluster = CoreCluster(3)
-        cluster.send_request(1, 2, VoteRequest(1, LogId(0, 1), 1))
+        cluster.send_request(1, 2, VoteRequest(term=1, last=LogId(0, 1), campaign=1))
         image = cluster[1].disk.durable
         with self.assertRaisesRegex(AssertionError, "second vote"):
-            image.apply(LogWrite(hard_state=HardState(1, 3)))
+            image.apply(LogWrite(hard_state=HardState(term=1, voted_for=3)))
 
     def test_invariant_check_detects_two_leaders_in_one_term(self) -> None:
         """Every test of the core relies on this check, which runs after each step (J-05)."""

@@ -10,8 +10,11 @@ from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
 
 LONG = 60.0
+"""Seconds: many election timeouts."""
 YEAR_MS = 365 * 86_400_000
 CENTURIES_MS = 300 * YEAR_MS
+ROUNDING = 0.0011
+"""Cluster time counts whole milliseconds. The rest is for the errors of floats."""
 
 
 def record(node: Node) -> float:
@@ -30,7 +33,7 @@ class ClusterTimeAdvanceTests(TestCase):
         return record(node) - before
 
     def assert_time_advances(self, cluster: CoreCluster, node: Node) -> None:
-        self.assertAlmostEqual(LONG, self.counted_time(cluster, node, LONG), delta=0.0011)
+        self.assertAlmostEqual(LONG, self.counted_time(cluster, node, LONG), delta=ROUNDING)
 
     def test_cluster_time_advances_while_a_majority_confirms_the_leader(self) -> None:
         for size in (1, 2, 3):
@@ -47,7 +50,7 @@ class ClusterTimeAdvanceTests(TestCase):
         for _ in range(500):
             cluster.now += 0.0002
             leader.write(b"x")
-        self.assertAlmostEqual(0.1, record(leader) - before, delta=0.0011)
+        self.assertAlmostEqual(500 * 0.0002, record(leader) - before, delta=ROUNDING)
 
     def test_late_heartbeat_replies_do_not_add_cluster_time_twice(self) -> None:
         """The acknowledgements of a heartbeat round arrive only after the first entry was appended."""
@@ -116,6 +119,7 @@ class ClusterTimeInLogTests(TestCase):
             leader.propose(b"x", time_ms=time_ms)
             cluster.advance(1.0)
         first, second, third = self.elapsed(leader)
+        # The commands are a second apart, give or take a heartbeat interval.
         self.assertTrue(800 <= second - first <= 1200 and 800 <= third - second <= 1200, self.elapsed(leader))
         commands = [entry for entry in cluster[2].machine if entry.kind == EntryKind.COMMAND]
         self.assertEqual([1_000_000, CENTURIES_MS, 5], [entry.time_ms for entry in commands])
@@ -171,7 +175,7 @@ class ExtremeClusterTimeTests(TestCase):
         """Return an append of one more entry."""
         last = leader.core.last
         entry = Entry.make(last.index + 1, term, EntryKind.COMMAND, b"", elapsed_ms=elapsed_ms)
-        return AppendRequest(term, 99, 0, last, (entry,), 0)
+        return AppendRequest(term, stream=99, seq=0, prev=last, entries=(entry,), commit=0)
 
     def test_append_with_overflowing_time_is_refused_without_effect(self) -> None:
         cluster, leader = elected_cluster()

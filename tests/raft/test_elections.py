@@ -8,7 +8,7 @@ from unittest import TestCase
 import pytest
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import add_learners, elected_cluster, vote
+from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, add_learners, elected_cluster, vote
 from zlayer_consensus.raft import (
     HeartbeatRequest,
     LogId,
@@ -43,7 +43,7 @@ class ElectionTests(TestCase):
         cluster.isolate(leader.id)
         cluster.cut({4})
         self.assertEqual(cluster[4].core.leader_id, leader.id)
-        cluster.advance(3.1)
+        cluster.advance(PAST_ELECTION_TIMEOUT)
         self.assertIsNone(cluster[4].core.leader_id)
         cluster.heal()
         cluster.advance(6.0)
@@ -77,8 +77,8 @@ class ElectionTests(TestCase):
             wake = cluster[1].core.next_wake
             assert wake is not None
             waits.add(round(wake - before, 6))
-            self.assertTrue(1.5 <= wake - before <= 3.0)
-        self.assertGreater(len(waits), 5)
+            self.assertTrue(cluster.config.election_timeout_min <= wake - before <= cluster.config.election_timeout_max)
+        self.assertGreater(len(waits), 5, "most of the ten timeouts should differ")
 
     def test_lost_vote_requests_are_sent_again_during_the_campaign(self) -> None:
         cluster = CoreCluster(3)
@@ -96,16 +96,19 @@ class ElectionTests(TestCase):
         cluster = CoreCluster(3)
         cluster[1].input("campaign")
         pre = cluster.sent(VoteRequest)[0].message
-        cluster[1].input("response", 2, pre, VoteReply(0, pre.campaign, False, True))
+        cluster[1].input("response", 2, pre, VoteReply(term=0, campaign=pre.campaign, pre_vote=False, granted=True))
         self.assertEqual(cluster[1].role, Role.PRE_CANDIDATE, "a vote was counted as a pre-vote")
-        cluster[1].input("response", 2, pre, VoteReply(0, pre.campaign, True, True))
+        cluster[1].input("response", 2, pre, VoteReply(term=0, campaign=pre.campaign, pre_vote=True, granted=True))
         self.assertEqual(cluster[1].role, Role.CANDIDATE)
         cluster[1].sync()
-        cluster[1].input("response", 3, pre, VoteReply(0, pre.campaign, True, True))
+        cluster[1].input("response", 3, pre, VoteReply(term=0, campaign=pre.campaign, pre_vote=True, granted=True))
         self.assertEqual(cluster[1].role, Role.CANDIDATE, "a pre-vote was counted as a vote")
         real = cluster.sent(VoteRequest)[-1].message
         self.assertFalse(real.pre_vote)
-        for reply in (VoteReply(1, pre.campaign, False, True), VoteReply(1, real.campaign, True, True)):
+        for reply in (
+            VoteReply(term=1, campaign=pre.campaign, pre_vote=False, granted=True),
+            VoteReply(term=1, campaign=real.campaign, pre_vote=True, granted=True),
+        ):
             cluster[1].input("response", 3, real, reply)
             self.assertEqual(cluster[1].role, Role.CANDIDATE)
 
@@ -115,7 +118,9 @@ class ElectionTests(TestCase):
         cluster[1].input("campaign")
         cluster[1].sync()
         request = cluster.sent(VoteRequest)[0].message
-        cluster[1].input("response", 2, request, VoteReply(0, request.campaign, False, True))
+        cluster[1].input(
+            "response", 2, request, VoteReply(term=0, campaign=request.campaign, pre_vote=False, granted=True)
+        )
         self.assertEqual(cluster[1].role, Role.CANDIDATE)
 
     def test_pre_vote_replies_after_the_election_are_ignored(self) -> None:
@@ -127,7 +132,12 @@ class ElectionTests(TestCase):
         cluster.settle()
         self.assertEqual(cluster[1].role, Role.LEADER)
         for granted in (True, False):
-            cluster[1].input("response", 5, late.message, VoteReply(1, late.message.campaign, True, granted))
+            cluster[1].input(
+                "response",
+                5,
+                late.message,
+                VoteReply(term=1, campaign=late.message.campaign, pre_vote=True, granted=granted),
+            )
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
     def test_pre_votes_of_an_earlier_campaign_are_ignored(self) -> None:
@@ -137,7 +147,9 @@ class ElectionTests(TestCase):
         first = cluster.sent(VoteRequest, target=2)[0].message
         cluster[1].input("campaign")
         for peer in (2, 3):
-            cluster[1].input("response", peer, first, VoteReply(0, first.campaign, True, True))
+            cluster[1].input(
+                "response", peer, first, VoteReply(term=0, campaign=first.campaign, pre_vote=True, granted=True)
+            )
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.PRE_CANDIDATE, 0))
 
     def test_votes_of_an_earlier_campaign_are_ignored(self) -> None:
@@ -148,7 +160,7 @@ class ElectionTests(TestCase):
         first = cluster.sent(VoteRequest, target=2)[0].message
         cluster[1].input("campaign")
         cluster[1].sync()
-        cluster[1].input("response", 2, first, VoteReply(1, first.campaign, False, True))
+        cluster[1].input("response", 2, first, VoteReply(term=1, campaign=first.campaign, pre_vote=False, granted=True))
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.CANDIDATE, 2))
 
 
@@ -158,7 +170,7 @@ class PreVoteTests(TestCase):
         cluster = CoreCluster(3)
         before = cluster[2].core.next_wake
         reply = cluster.send_request(2, 1, vote(9, pre=True))
-        self.assertEqual(reply, VoteReply(0, 1, True, True))
+        self.assertEqual(reply, VoteReply(term=0, campaign=1, pre_vote=True, granted=True))
         self.assertEqual((cluster[2].core.term, cluster[2].core.voted_for, cluster[2].core.next_wake), (0, 0, before))
         self.assertEqual(cluster[2].disk.pending, [])
         cluster[1].input("campaign")
@@ -167,7 +179,10 @@ class PreVoteTests(TestCase):
     def test_refused_pre_vote_carries_the_term_of_the_voter(self) -> None:
         """The pre-candidate learns a newer term from the refusal (H-06)."""
         cluster = CoreCluster(3, logs={1: [1], 2: [1], 3: [1]}, terms={1: 1, 2: 5, 3: 1})
-        self.assertEqual(cluster.send_request(2, 1, vote(2, LogId(1, 2), pre=True)), VoteReply(5, 1, True, False))
+        self.assertEqual(
+            cluster.send_request(2, 1, vote(2, LogId(1, 2), pre=True)),
+            VoteReply(term=5, campaign=1, pre_vote=True, granted=False),
+        )
 
     def test_node_with_newer_log_but_older_term_is_elected(self) -> None:
         """Node 2 has the newer log. It learns the newer term from the refusal of node 1, and then wins (H-07, J-04)."""
@@ -198,7 +213,7 @@ class PreVoteTests(TestCase):
     def test_follower_refuses_to_vote_in_the_term_of_its_leader(self) -> None:
         """A term that has a leader needs no election, even if the follower has not voted in it (H-09)."""
         cluster = CoreCluster(3)
-        cluster.send_request(1, 2, HeartbeatRequest(4, 0, 1))
+        cluster.send_request(1, 2, HeartbeatRequest(term=4, commit=0, round=1))
         self.assertFalse(cluster.send_request(1, 3, vote(4)).granted)
         self.assertEqual(cluster[1].core.voted_for, 0)
 
@@ -216,7 +231,7 @@ class PreVoteTests(TestCase):
         cluster.cut_link(1, 3, both=False)
         cluster.cut_link(2, 3, both=False)
         cluster.advance(30.0)
-        self.assertGreater(cluster[3].core.term, 5)
+        self.assertGreater(cluster[3].core.term, 5, "node 3 should have campaigned many times")
         self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[2].core.term), (Role.LEADER, 1, 1))
 
     def test_pre_vote_request_does_not_reset_the_election_timer(self) -> None:

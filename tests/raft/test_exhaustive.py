@@ -31,7 +31,7 @@ class ExplorationTests(unittest.TestCase):
         self.assertEqual(result.violation, "", "\n".join(result.path))
         self.assertTrue(result.finished, str(result))
         self.assertEqual([what for what in scenario.wanted if not result.seen[what]], [], "these never happened")
-        self.assertGreater(result.states, 400)
+        self.assertGreater(result.states, 400, "the scenario is too small to show much")
         return result
 
     def test_no_node_votes_twice_with_two_candidates_and_a_crash(self) -> None:

@@ -125,7 +125,9 @@ class FailoverTests(TestCase):
         cluster, leader = elected_cluster()
         report_leader_down(cluster, 2)
         cluster.advance(0.3)
-        reply = cluster.send_request(2, 3, VoteRequest(leader.core.term + 1, leader.core.last, 1, pre_vote=True))
+        reply = cluster.send_request(
+            2, 3, VoteRequest(leader.core.term + 1, leader.core.last, campaign=1, pre_vote=True)
+        )
         self.assertEqual((cluster[2].core.leader_id, reply.granted), (1, False))
 
     def test_fast_failover_is_disabled_without_pre_vote(self) -> None:

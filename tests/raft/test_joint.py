@@ -48,12 +48,28 @@ class RollbackTests(TestCase):
         one = base.after(AddLearner(member(4)))
         two = one.after(AddLearner(member(5)))
         entries = (self.config(2, 3, one), Entry.make(4, 2, EntryKind.NOOP), self.config(2, 5, two))
-        cluster.send_request(1, 2, AppendRequest(2, 0, 0, LogId(1, 2), entries[:1], 0))
-        cluster.send_request(1, 2, AppendRequest(2, 0, 1, LogId(2, 3), entries[1:], 0))
+        cluster.send_request(
+            1, 2, AppendRequest(term=2, stream=0, seq=0, prev=LogId(1, 2), entries=entries[:1], commit=0)
+        )
+        cluster.send_request(
+            1, 2, AppendRequest(term=2, stream=0, seq=1, prev=LogId(2, 3), entries=entries[1:], commit=0)
+        )
         self.assertEqual(cluster[1].core.membership, two)
-        cluster.send_request(1, 3, AppendRequest(3, 0, 0, LogId(2, 3), (Entry.make(4, 3, EntryKind.NOOP),), 0))
+        cluster.send_request(
+            1,
+            3,
+            AppendRequest(
+                term=3, stream=0, seq=0, prev=LogId(2, 3), entries=(Entry.make(4, 3, EntryKind.NOOP),), commit=0
+            ),
+        )
         self.assertEqual(cluster[1].core.membership, one)
-        cluster.send_request(1, 3, AppendRequest(3, 1, 0, LogId(1, 2), (Entry.make(3, 3, EntryKind.NOOP),), 0))
+        cluster.send_request(
+            1,
+            3,
+            AppendRequest(
+                term=3, stream=1, seq=0, prev=LogId(1, 2), entries=(Entry.make(3, 3, EntryKind.NOOP),), commit=0
+            ),
+        )
         self.assertEqual(cluster[1].core.membership, base)
         cluster[1].restart()
         self.assertEqual(cluster[1].core.membership, base)
@@ -159,7 +175,7 @@ class CampaignWithOldConfigurationTests(TestCase):
                 self.assertEqual(cluster[3].core.membership.voters, {1, 2, 3})
                 self.assertNotIn(4, cluster[3].core.membership.members)
                 cluster.cut(side, {1, 2, 3, 4, 5} - set(side))
-                cluster.advance(3.3)
+                cluster.advance(3.3)  # longer than any election timeout
                 cluster[3].input("campaign")
                 cluster.advance(12.0)
                 leading = [node for node in cluster.nodes.values() if node.role is Role.LEADER]
@@ -179,5 +195,5 @@ class CampaignWithOldConfigurationTests(TestCase):
         leader.crash()
         cluster.wire.clear()
         self.assertEqual((cluster[2].role, cluster[3].role), (Role.FOLLOWER, Role.LEARNER))
-        reply = cluster.send_request(3, 2, VoteRequest(9, LogId(9, 99), 1, transfer=True))
+        reply = cluster.send_request(3, 2, VoteRequest(term=9, last=LogId(9, 99), campaign=1, transfer=True))
         self.assertTrue(reply.granted)

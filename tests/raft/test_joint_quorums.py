@@ -158,6 +158,7 @@ class JointQuorumTests(TestCase):
         def steps_down(group: frozenset[int]) -> bool:
             cluster = joint()
             cluster.cut({1, *group})
+            # A leader gives up after three of these timeouts without progress.
             cluster.advance(3.3 * cluster.config.election_timeout_max)
             return "no_progress" in [each.reason for each in cluster[1].stepped_down]
 

@@ -6,7 +6,7 @@ from random import Random
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Node, member
-from tests.kits.raft.core_scripts import add_learners, elected_cluster, voters
+from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, add_learners, elected_cluster, voters
 from zlayer_consensus.errors import MembershipRefused, NotLeader, OutcomeUnknown, TransferInProgress
 from zlayer_consensus.raft import (
     AddLearner,
@@ -115,7 +115,7 @@ class RefusedChangeTests(TestCase):
         self.assertEqual(self.refused(leader, voters(1, 2, 3, 4)), "not_caught_up")
         add_learners(cluster, 5)
         cluster.cut({1, 2, 3})
-        leader.write(*(b"%d" % n for n in range(11)))
+        leader.write(*(b"%d" % n for n in range(cluster.config.replication_lag_threshold + 1)))
         self.assertEqual(self.refused(leader, voters(1, 2, 3, 5)), "not_caught_up")
         cluster.heal()
         cluster.advance(6.0)
@@ -148,14 +148,14 @@ class RefusedChangeTests(TestCase):
         """With one of three voters down, that voter may be removed, but a live one only with ``force`` (H-45)."""
         cluster, leader = elected_cluster(3)
         cluster[3].crash()
-        cluster.advance(3.5)
+        cluster.advance(UNTIL_CONSIDERED_DOWN)
         self.assertEqual(self.refused(leader, voters(1, 3)), "quorum_at_risk")
         leader.change("right", voters(1, 2))
         cluster.advance(0.5)
         self.assertIn("right", leader.done)
         cluster, leader = elected_cluster(3)
         cluster[3].crash()
-        cluster.advance(3.5)
+        cluster.advance(UNTIL_CONSIDERED_DOWN)
         leader.change("forced", voters(1, 3, force=True))
         self.assertTrue(leader.core.membership.joint)
 

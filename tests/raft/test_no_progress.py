@@ -9,6 +9,7 @@ from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, Role
 
 LIMIT = 9.0
+"""The seconds without progress after which a leader steps down: three times the longest election timeout."""
 
 
 def is_append_of_node_1(envelope: Envelope) -> bool:
@@ -54,7 +55,7 @@ class NoProgressTests(TestCase):
             leader.core.progressed(2, (after, size), cluster.now)
             cluster.advance(1.0)
         self.assertIs(leader.role, Role.LEADER)
-        for size in range(1, 11):
+        for size in range(1, 11):  # the same bytes again, for longer than LIMIT
             leader.core.progressed(2, (after, size), cluster.now)
             cluster.advance(1.0)
         self.assertIsNot(leader.role, Role.LEADER)
@@ -105,7 +106,7 @@ class SecondFaultTests(TestCase):
 
     def test_stuck_leader_steps_down_although_one_follower_receives_bytes(self) -> None:
         cluster, leader = stuck(5)
-        for size in range(1, 11):
+        for size in range(1, 11):  # for longer than LIMIT
             leader.core.progressed(5, (leader.core.commit_index, size), cluster.now)
             cluster.advance(1.0)
         self.assertEqual([each.reason for each in leader.stepped_down], ["no_progress"])

@@ -26,7 +26,10 @@ from zlayer_consensus.raft import (
 CONFIG = LogId(0, 1)
 """Where the bootstrapped log ends."""
 MAX_TERM_JUMP = 1 << 32
+"""How many terms a non-member may be ahead."""
 NON_MEMBER = 9
+FAR_INDEX = 99
+"""An index beyond the end of every log in these tests."""
 
 
 def state(node: Node) -> object:
@@ -59,17 +62,17 @@ class NonMemberTermTests(TestCase):
         for term in (leader.core.term + MAX_TERM_JUMP + 1, MAX_TERM):
             for target in cluster.nodes:
                 for message in (
-                    VoteRequest(term, LogId(term, 99), 1),
-                    VoteRequest(term, LogId(term, 99), 1, transfer=True),
-                    VoteRequest(term, LogId(term, 99), 1, pre_vote=True),
-                    HeartbeatRequest(term, 0, 1),
-                    AppendRequest(term, 0, 0, last, (), 0),
+                    VoteRequest(term, LogId(term, FAR_INDEX), campaign=1),
+                    VoteRequest(term, LogId(term, FAR_INDEX), campaign=1, transfer=True),
+                    VoteRequest(term, LogId(term, FAR_INDEX), campaign=1, pre_vote=True),
+                    HeartbeatRequest(term, commit=0, round=1),
+                    AppendRequest(term, stream=0, seq=0, prev=last, entries=(), commit=0),
                     TimeoutNowRequest(term),
-                    ReadIndexRequest(term, 1),
+                    ReadIndexRequest(term, context=1),
                 ):
                     self.refused(cluster, target, message)
                 with self.assertRaises(InvalidMessage):
-                    cluster[target].core.snapshot_offered(NON_MEMBER, term, LogId(term, 99), cluster.now)
+                    cluster[target].core.snapshot_offered(NON_MEMBER, term, LogId(term, FAR_INDEX), cluster.now)
         cluster.advance(5)
         self.assertEqual((leader.role, leader.core.term), (Role.LEADER, 1))
         leader.propose(b"x")
@@ -79,22 +82,26 @@ class NonMemberTermTests(TestCase):
     def test_non_member_with_a_plausible_term_gets_votes_and_can_lead(self) -> None:
         """A voter that lags behind may not know its new leader yet."""
         cluster = CoreCluster(3)
-        self.assertTrue(cluster.send_request(1, NON_MEMBER, VoteRequest(MAX_TERM_JUMP, CONFIG, 1)).granted)
-        self.assertEqual(cluster.send_request(1, NON_MEMBER, HeartbeatRequest(MAX_TERM_JUMP, 0, 1)).term, MAX_TERM_JUMP)
+        self.assertTrue(cluster.send_request(1, NON_MEMBER, VoteRequest(MAX_TERM_JUMP, CONFIG, campaign=1)).granted)
+        self.assertEqual(
+            cluster.send_request(1, NON_MEMBER, HeartbeatRequest(MAX_TERM_JUMP, commit=0, round=1)).term, MAX_TERM_JUMP
+        )
         entry = Entry.make(2, MAX_TERM_JUMP, EntryKind.COMMAND, b"x")
         self.assertTrue(
-            cluster.send_request(1, NON_MEMBER, AppendRequest(MAX_TERM_JUMP, 1, 0, CONFIG, (entry,), 2)).success
+            cluster.send_request(
+                1, NON_MEMBER, AppendRequest(MAX_TERM_JUMP, stream=1, seq=0, prev=CONFIG, entries=(entry,), commit=2)
+            ).success
         )
         self.assertEqual((cluster[1].core.leader_id, cluster[1].commands), (NON_MEMBER, [b"x"]))
 
     def test_any_term_is_accepted_from_a_member(self) -> None:
         cluster = CoreCluster(3)
-        self.assertTrue(cluster.send_request(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, 1)).granted)
-        self.assertEqual(cluster.send_request(1, 3, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
+        self.assertTrue(cluster.send_request(1, 2, VoteRequest(MAX_TERM - 1, CONFIG, campaign=1)).granted)
+        self.assertEqual(cluster.send_request(1, 3, HeartbeatRequest(MAX_TERM, commit=0, round=1)).term, MAX_TERM)
         cluster = CoreCluster(3)
         cluster.elect(2).input("heartbeat")
         request = cluster.sent(HeartbeatRequest, target=1)[0].message
-        cluster[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, 0, 0))
+        cluster[2].input("response", 1, request, HeartbeatReply(MAX_TERM, request.round, last_index=0, commit=0))
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.FOLLOWER, MAX_TERM))
 
     def test_newly_added_node_follows_its_leader_at_any_term(self) -> None:
@@ -103,7 +110,7 @@ class NonMemberTermTests(TestCase):
         leader = cluster.elect(1)
         cluster.settle()
         cluster.add_blank(4)
-        self.refused(cluster, 4, VoteRequest(MAX_TERM - 8, LogId(1, 9), 1))
+        self.refused(cluster, 4, VoteRequest(MAX_TERM - 8, LogId(1, 9), campaign=1))
         leader.change("add", AddLearner(member(4)))
         cluster.advance(1)
         self.assertEqual(cluster[4].core.term, leader.core.term)
@@ -114,7 +121,7 @@ class NonMemberTermTests(TestCase):
         cluster = CoreCluster(3)
         leader = cluster.elect(1)
         cluster.add_blank(4)
-        cluster.send_request(4, NON_MEMBER, HeartbeatRequest(MAX_TERM, 0, 1))
+        cluster.send_request(4, NON_MEMBER, HeartbeatRequest(MAX_TERM, commit=0, round=1))
         self.assertEqual(cluster[4].core.term, MAX_TERM)
         leader.change("add", AddLearner(member(4)))
         cluster.advance(5)
@@ -128,11 +135,11 @@ class TransferTests(TestCase):
         cluster = CoreCluster(3)
         leader = cluster.elect(1)
         cluster.settle()
-        request = VoteRequest(2, LogId(5, 99), 1, transfer=True)
+        request = VoteRequest(term=2, last=LogId(5, FAR_INDEX), campaign=1, transfer=True)
         for target in (1, 2):
             before = state(cluster[target])
             reply = cluster.send_request(target, NON_MEMBER, request)
-            self.assertEqual(reply, VoteReply(1, 1, False, False))
+            self.assertEqual(reply, VoteReply(term=1, campaign=1, pre_vote=False, granted=False))
             self.assertEqual(before, state(cluster[target]))
         self.assertTrue(cluster.send_request(2, 3, request).granted)
         self.assertEqual(leader.role, Role.LEADER)
@@ -151,14 +158,17 @@ class NonMemberLeaderTests(TestCase):
         cluster, last = self.cluster, self.leader.core.last
         for target in (1, 2):
             before = state(cluster[target])
-            for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 1, 0, last, (), 0)):
+            for message in (
+                HeartbeatRequest(term=1, commit=0, round=1),
+                AppendRequest(term=1, stream=1, seq=0, prev=last, entries=(), commit=0),
+            ):
                 with self.assertRaises(InvalidMessage):
                     cluster[target].core.request("token", NON_MEMBER, message, cluster.now)
             with self.assertRaises(InvalidMessage):
-                cluster[target].core.snapshot_offered(NON_MEMBER, 1, LogId(1, 99), cluster.now)
+                cluster[target].core.snapshot_offered(NON_MEMBER, 1, LogId(1, FAR_INDEX), cluster.now)
             self.assertEqual(before, state(cluster[target]))
         with self.assertRaises(InvariantBroken):
-            cluster.send_request(2, 3, HeartbeatRequest(1, 0, 1))
+            cluster.send_request(2, 3, HeartbeatRequest(term=1, commit=0, round=1))
 
     def test_non_member_contradicting_a_committed_entry_is_refused(self) -> None:
         cluster, last = self.cluster, self.leader.core.last
@@ -166,8 +176,8 @@ class NonMemberLeaderTests(TestCase):
         for target in (1, 2):
             before = state(cluster[target])
             for message in (
-                AppendRequest(2, 1, 0, LogId(2, last.index), (), 0),
-                AppendRequest(2, 1, 0, LogId(1, last.index - 1), (forged,), 0),
+                AppendRequest(term=2, stream=1, seq=0, prev=LogId(2, last.index), entries=(), commit=0),
+                AppendRequest(term=2, stream=1, seq=0, prev=LogId(1, last.index - 1), entries=(forged,), commit=0),
             ):
                 with self.assertRaises(InvalidMessage):
                     cluster[target].core.request("token", NON_MEMBER, message, cluster.now)
@@ -179,7 +189,11 @@ class NonMemberLeaderTests(TestCase):
         """The follower drops the non-member's entries, because they have the same positions as the real ones."""
         cluster, last = self.cluster, self.leader.core.last
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
-        self.assertTrue(cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0)).success)
+        self.assertTrue(
+            cluster.send_request(
+                3, NON_MEMBER, AppendRequest(term=2, stream=1, seq=0, prev=last, entries=(forged,), commit=0)
+            ).success
+        )
         self.assertEqual((cluster[3].core.leader_id, cluster[3].core.last), (NON_MEMBER, LogId(2, last.index + 1)))
         self.leader.crash()
         self.leader.start()
@@ -202,8 +216,12 @@ class NonMemberLeaderTests(TestCase):
                     (leader.core.commit_index, cluster[3].core.commit_index > 1), (last.index, knows_commit)
                 )
                 forged = (Entry.make(last.index + 1, 1, EntryKind.COMMAND, b"forged"),) if forges else ()
-                self.assertTrue(cluster.send_request(3, NON_MEMBER, AppendRequest(1, 1, 0, last, forged, 0)).success)
-                cluster.send_request(3, 1, HeartbeatRequest(1, 0, 9))
+                self.assertTrue(
+                    cluster.send_request(
+                        3, NON_MEMBER, AppendRequest(term=1, stream=1, seq=0, prev=last, entries=forged, commit=0)
+                    ).success
+                )
+                cluster.send_request(3, 1, HeartbeatRequest(term=1, commit=0, round=9))
                 self.assertEqual((cluster[3].core.leader_id, cluster[3].core.last), (1, last))
 
     def test_entries_of_a_non_member_are_dropped_even_after_it_goes_silent(self) -> None:
@@ -211,10 +229,12 @@ class NonMemberLeaderTests(TestCase):
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, b"forged")
         cluster.isolate(3)
         for _ in range(2):
-            cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
+            cluster.send_request(
+                3, NON_MEMBER, AppendRequest(term=2, stream=1, seq=0, prev=last, entries=(forged,), commit=0)
+            )
             cluster.advance(cluster.config.election_timeout_max)
         self.assertIsNone(cluster[3].core.leader_id)
-        cluster.send_request(3, 2, HeartbeatRequest(2, 0, 1))
+        cluster.send_request(3, 2, HeartbeatRequest(term=2, commit=0, round=1))
         self.assertEqual(cluster[3].core.last, last)
 
     def test_cluster_time_from_a_non_member_is_dropped_with_its_entries(self) -> None:
@@ -222,6 +242,8 @@ class NonMemberLeaderTests(TestCase):
         cluster = self.cluster
         last, before = cluster[3].core.last, cluster[3].core.elapsed_ms
         forged = Entry.make(last.index + 1, 2, EntryKind.COMMAND, elapsed_ms=1 << 50)
-        cluster.send_request(3, NON_MEMBER, AppendRequest(2, 1, 0, last, (forged,), 0))
-        cluster.send_request(3, 2, HeartbeatRequest(2, 0, 1))
+        cluster.send_request(
+            3, NON_MEMBER, AppendRequest(term=2, stream=1, seq=0, prev=last, entries=(forged,), commit=0)
+        )
+        cluster.send_request(3, 2, HeartbeatRequest(term=2, commit=0, round=1))
         self.assertEqual((cluster[3].core.last, cluster[3].core.elapsed_ms), (last, before))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT
 from zlayer_consensus.raft import (
     ChangeVoters,
     HeartbeatRequest,
@@ -45,7 +46,7 @@ class QuorumCheckTests(TestCase):
         term = cluster.leader().core.term
         cluster.advance(60.0)
         self.assertEqual(cluster.leader().core.term, term, "the elections do not end")
-        self.assertLess(term, 12)
+        self.assertLess(term, 12, "a few elections should have been enough")
 
     def test_leader_keeps_leading_when_it_reaches_only_one_of_two_followers(self) -> None:
         """Node 2 still hears from the leader, so node 3 cannot win an election (H-08)."""
@@ -130,7 +131,7 @@ class QuorumCheckTests(TestCase):
         self.assertEqual(cluster[1].stepped_down, [SteppedDown("no_voter")])
 
         cluster = CoreCluster(3, leader=1)
-        cluster[1].input("request", 99, 3, HeartbeatRequest(7, 0, 1))
+        cluster[1].input("request", "token", 3, HeartbeatRequest(term=7, commit=0, round=1))
         self.assertEqual(cluster[1].stepped_down, [SteppedDown("newer_term", 3)])
 
     def test_leader_with_stalled_disk_stays_if_the_others_are_not_a_majority(self) -> None:
@@ -173,12 +174,12 @@ class PauseTests(TestCase):
         """The heartbeats that were missed during the pause are not made up for (H-14)."""
         cluster = CoreCluster(3, leader=1)
         cluster.advance(0.1)
-        cluster.sleep(2.8)
+        cluster.sleep(2.8)  # fourteen heartbeat intervals, but less than the longest election timeout
         cluster[1].input("tick")
         self.assertEqual(len(cluster.sent(HeartbeatRequest, source=1)), 2)
         wake = cluster[1].core.next_wake
         assert wake is not None
-        self.assertAlmostEqual(wake, cluster.now + 0.2)
+        self.assertAlmostEqual(wake, cluster.now + cluster.config.heartbeat_interval)
 
     def test_clock_that_goes_backwards_is_ignored(self) -> None:
         """A ``now`` that is earlier than the previous one is treated as the previous one (H-14)."""
@@ -209,7 +210,7 @@ class StalledDiskTests(TestCase):
         cluster = CoreCluster(3, leader=1)
         cluster[1].hold_disk = True
         cluster[1].propose(b"a")
-        cluster.advance(3.5)
+        cluster.advance(3.5)  # longer than any election timeout, so the leader steps down
         cluster[1].input("campaign")
         self.assertEqual(cluster[1].role, Role.FOLLOWER)
         cluster.isolate(1)
@@ -246,7 +247,7 @@ class StalledDiskTests(TestCase):
         cluster = CoreCluster(3, leader=1)
         cluster[2].hold_disk = True
         cluster[1].propose(b"a")
-        cluster.advance(3.1)
+        cluster.advance(PAST_ELECTION_TIMEOUT)
         cluster.isolate(2)
         cluster.advance(30.0)
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.FOLLOWER, 1))

@@ -15,6 +15,9 @@ from zlayer_consensus.raft import (
     Role,
 )
 
+CONTEXT = 77
+"""Any number, by which a follower recognizes the reply to its request for a read index."""
+
 
 class LeaderReadTests(TestCase):
     def test_new_leader_delays_reads_until_it_commits_in_its_term(self) -> None:
@@ -226,12 +229,12 @@ class FollowerReadTests(TestCase):
         for what, nodes, missing, sender in (
             ("five voters", 5, 0, 2),
             ("a log that lacks what was acknowledged", 3, 1, 2),
-            ("a non-member", 3, 0, 77),
+            ("a non-member", 3, 0, 77),  # no member has this id
         ):
             with self.subTest(what):
                 cluster, leader = elected_cluster(nodes)
                 term, last = leader.core.term, leader.core.last.index
-                request = ReadIndexRequest(term, 77, last - missing)
+                request = ReadIndexRequest(term, CONTEXT, last - missing)
                 self.assertIsNone(cluster.send_request(1, sender, request))
                 self.assertEqual(len(cluster.sent(HeartbeatRequest)), nodes - 1)
 
@@ -245,7 +248,7 @@ class FollowerReadTests(TestCase):
         self.assertEqual(leader.core.membership.outgoing, {1, 2, 3})
         cluster.isolate(1)
         for reader in (2, 4):
-            request = ReadIndexRequest(leader.core.term, 77, leader.core.last.index)
+            request = ReadIndexRequest(leader.core.term, CONTEXT, leader.core.last.index)
             self.assertIsNone(cluster.send_request(1, reader, request), reader)
 
     def test_new_leader_delays_a_follower_read_until_it_commits_in_its_term(self) -> None:
@@ -255,9 +258,9 @@ class FollowerReadTests(TestCase):
         leader = cluster.elect(2, settle=False)
         self.assertFalse(leader.core.leads)
         last = leader.core.last.index
-        self.assertIsNone(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, 77, last)))
+        self.assertIsNone(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, CONTEXT, last)))
         cluster.settle()
-        self.assertEqual(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, 78, last)).index, last)
+        self.assertEqual(cluster.send_request(2, 3, ReadIndexRequest(leader.core.term, CONTEXT + 1, last)).index, last)
 
     def test_follower_ignores_replies_to_a_read_index_request_delayed_into_a_later_term(self) -> None:
         """The read has already failed because the leader changed, and the next read gets the current index (H-75)."""
@@ -330,7 +333,9 @@ class FollowerReadTests(TestCase):
     def test_follower_refuses_a_read_index_request(self) -> None:
         """Only the leader knows the read index, so a follower replies with index 0, which means a refusal (H-75)."""
         cluster, _ = elected_cluster(3)
-        self.assertEqual(cluster.send_request(3, 2, ReadIndexRequest(1, 77)), ReadIndexReply(1, 77, 0))
+        self.assertEqual(
+            cluster.send_request(3, 2, ReadIndexRequest(1, CONTEXT)), ReadIndexReply(term=1, context=CONTEXT, index=0)
+        )
 
     def test_leader_that_steps_down_refuses_pending_read_index_requests(self) -> None:
         """Every request gets a reply, whatever happens to the leader (J-53, H-75)."""
@@ -338,7 +343,7 @@ class FollowerReadTests(TestCase):
         cluster[2].input("read", "r")
         cluster.deliver(*cluster.sent(ReadIndexRequest))
         cluster.wire.clear()
-        cluster.send_request(1, 3, HeartbeatRequest(9, 0, 1))
+        cluster.send_request(1, 3, HeartbeatRequest(term=9, commit=0, round=1))
         reply = cluster.sent(ReadIndexReply)[0].message
         self.assertEqual((reply.index, leader.role), (0, Role.FOLLOWER))
         cluster.settle()
@@ -353,8 +358,8 @@ class FollowerReadTests(TestCase):
         cluster[2].input("read", "b")
         new = cluster.sent(ReadIndexRequest)[0]
         self.assertNotEqual(old.message.context, new.message.context)
-        cluster[2].input("response", 1, old.message, ReadIndexReply(1, old.message.context, 1))
-        cluster[2].input("response", 1, new.message, ReadIndexReply(1, old.message.context, 1))
+        cluster[2].input("response", 1, old.message, ReadIndexReply(term=1, context=old.message.context, index=1))
+        cluster[2].input("response", 1, new.message, ReadIndexReply(term=1, context=old.message.context, index=1))
         self.assertEqual(set(cluster[2].reads), {"a"})
 
     def test_read_index_reply_from_another_term_fails_the_read(self) -> None:
@@ -362,7 +367,7 @@ class FollowerReadTests(TestCase):
         cluster, _ = elected_cluster(3)
         cluster[2].input("read", "a")
         request = cluster.sent(ReadIndexRequest)[0].message
-        cluster[2].input("response", 1, request, ReadIndexReply(0, request.context, 1))
+        cluster[2].input("response", 1, request, ReadIndexReply(term=0, context=request.context, index=1))
         self.assertEqual((set(cluster[2].refused), cluster[2].reads), ({"a"}, {}))
 
 
@@ -381,7 +386,7 @@ class LazyReadTests(TestCase):
                 leader.input("heartbeat")
                 cluster.settle()
                 self.assertEqual(cluster[reader].reads, {"r": leader.core.commit_index})
-                self.assertEqual(cluster.delivered[HeartbeatRequest], before + 4)
+                self.assertEqual(cluster.delivered[HeartbeatRequest], before + len(leader.core.progress()))
 
     def test_lazy_read_does_not_delay_an_ordinary_read(self) -> None:
         """A follower has one ordinary request in flight at a time, and a lazy request does not count as one."""

@@ -113,6 +113,7 @@ class ConvergenceTests(TestCase):
             2, logs={1: [1, *[5] * 100], 2: [1, *[2] * 40, *[3] * 40, *[4] * 40]}, terms={2: 5}, leader=1
         )
         self.assertTrue(cluster[2].disk.written.entries == cluster[1].disk.written.entries)
+        # Three terms conflict, with 120 entries. A few more appends carry the leader's entries.
         self.assertLess(cluster.delivered[AppendRequest], 8)
 
     def test_lagging_follower_catches_up_from_entries_that_are_no_longer_cached(self) -> None:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Node
-from tests.kits.raft.core_scripts import add_learners, elected_cluster, numbers, voters
+from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, add_learners, elected_cluster, numbers, voters
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     AppendRequest,
@@ -20,12 +20,15 @@ from zlayer_consensus.raft import (
     SnapshotPoint,
 )
 
+MISSED = 20
+"""How many commands node 3 has missed in :func:`with_lagging_follower`."""
+
 
 def with_lagging_follower(**settings: int) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader has purged entries that node 3 missed during a partition."""
     cluster, leader = elected_cluster(3, **{"max_in_snapshot_log_to_keep": 0, **settings})
     cluster.cut({1, 2}, {3})
-    leader.write(*numbers(20), seconds=0.5)
+    leader.write(*numbers(MISSED), seconds=0.5)
     leader.snapshot()
     cluster.heal()
     return cluster, leader
@@ -52,7 +55,7 @@ class SnapshotSendingTests(TestCase):
             for number in numbers(20):
                 leader.write(number)
             cluster.heal()
-            cluster.sleep(5.5)
+            cluster.sleep(cluster.config.rpc_timeout + 0.5)
             for peer in (2, 3):
                 cluster.time_out(AppendRequest, 1, peer)
                 cluster.time_out(HeartbeatRequest, 1, peer)
@@ -80,7 +83,7 @@ class SnapshotSendingTests(TestCase):
         self.assertEqual(cluster.transfers, [])
         cluster.hold_transfers = False
         cluster.advance(1.0)
-        self.assertEqual(cluster[3].commands, numbers(20))
+        self.assertEqual(cluster[3].commands, numbers(MISSED))
 
     def test_only_heartbeats_are_sent_during_a_snapshot_transfer(self) -> None:
         """The peer still counts as live, so the leader keeps its quorum."""
@@ -122,7 +125,7 @@ class SnapshotSendingTests(TestCase):
         cluster.hold_transfers = True
         cluster.advance(6.0)
         with self.assertRaisesRegex(InvariantBroken, "installed a snapshot"):
-            leader.input("snapshot_sent", cluster.transfers[0].request, LogId(1, 999))
+            leader.input("snapshot_sent", cluster.transfers[0].request, LogId(1, 999))  # beyond the log
 
 
 class PurgeTests(TestCase):
@@ -139,7 +142,7 @@ class PurgeTests(TestCase):
         cluster.hold_transfers = False
         cluster.advance(1.0)
         self.assertEqual(
-            (cluster[3].commands, cluster.delivered[HeartbeatRequest] > 0), ([*numbers(20), *numbers(10)], True)
+            (cluster[3].commands, cluster.delivered[HeartbeatRequest] > 0), ([*numbers(MISSED), *numbers(10)], True)
         )
         self.assertEqual(cluster[3].core.purged.index, pinned, "one transfer was enough")
 
@@ -155,7 +158,7 @@ class PurgeTests(TestCase):
         self.assertGreater(leader.core.purged.index, pinned)
         cluster.hold_transfers = False
         cluster.advance(2.0)
-        self.assertEqual(len(cluster[3].commands), 28)
+        self.assertEqual(len(cluster[3].commands), MISSED + 8)
 
     def test_purge_keeps_the_configured_number_of_entries(self) -> None:
         """A follower that is only slightly behind then needs no snapshot (H-65)."""
@@ -173,7 +176,7 @@ class PurgeTests(TestCase):
         self.assertIsNone(leader.input("purge", 4).purge)
         leader.snapshot(10)
         self.assertEqual(leader.core.purged.index, 0)
-        leader.input("purge", 999)
+        leader.input("purge", 999)  # beyond the log
         self.assertEqual(leader.core.purged.index, 10)
         leader.input("purge", 5)
         self.assertEqual(leader.core.purged.index, 10)
@@ -245,7 +248,7 @@ class CatchingUpTests(TestCase):
         self.assertFalse(self.is_log_kept())
 
     def test_log_is_not_kept_for_a_member_that_makes_no_progress(self) -> None:
-        self.cluster.advance(61.0)
+        self.cluster.advance(self.cluster.config.snapshot_timeout + 1)
         self.assertFalse(self.is_log_kept())
 
     def test_log_is_not_kept_if_space_is_short_nor_afterwards(self) -> None:
@@ -262,8 +265,12 @@ class SnapshotInstallTests(TestCase):
     def follower(self, terms: list[int], commit: int = 1) -> tuple[CoreCluster, Node]:
         cluster = CoreCluster(3, logs={1: terms, 2: terms, 3: terms}, terms=dict.fromkeys((1, 2, 3), 5))
         entries = tuple(cluster[1].disk.written.entries[:commit])
-        cluster.send_request(1, 2, AppendRequest(5, 0, 0, LogId(0, 0), entries[:1], 0))
-        cluster.send_request(1, 2, AppendRequest(5, 0, 1, LogId(0, 1), entries[1:], commit))
+        cluster.send_request(
+            1, 2, AppendRequest(term=5, stream=0, seq=0, prev=LogId(0, 0), entries=entries[:1], commit=0)
+        )
+        cluster.send_request(
+            1, 2, AppendRequest(term=5, stream=0, seq=1, prev=LogId(0, 1), entries=entries[1:], commit=commit)
+        )
         self.assertEqual(cluster[1].core.commit_index, commit)
         return cluster, cluster[1]
 
@@ -296,7 +303,9 @@ class SnapshotInstallTests(TestCase):
         cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 1, EntryKind.NOOP) for index in (3, 4))
-        cluster.send_request(1, 2, AppendRequest(5, 0, 1, LogId(1, 2), entries, 4), sync=False)
+        cluster.send_request(
+            1, 2, AppendRequest(term=5, stream=0, seq=1, prev=LogId(1, 2), entries=entries, commit=4), sync=False
+        )
         self.assertEqual(self.offer(cluster, LogId(1, 4)), "busy")
         node.sync()
         self.assertEqual(self.offer(cluster, LogId(1, 4)), "covered")
@@ -319,7 +328,13 @@ class SnapshotInstallTests(TestCase):
         self.assertEqual((node.core.last, node.core.purged, node.core.commit_index), (LogId(3, 5), LogId(3, 5), 5))
         node.sync()
         self.assertEqual(node.core.durable, 5)
-        reply = cluster.send_request(1, 2, AppendRequest(5, 1, 0, LogId(3, 5), (Entry.make(6, 5, EntryKind.NOOP),), 6))
+        reply = cluster.send_request(
+            1,
+            2,
+            AppendRequest(
+                term=5, stream=1, seq=0, prev=LogId(3, 5), entries=(Entry.make(6, 5, EntryKind.NOOP),), commit=6
+            ),
+        )
         self.assertEqual((reply.success, reply.match), (True, 6))
 
     def test_heartbeat_reply_reports_acknowledged_entries_during_an_install(self) -> None:
@@ -327,10 +342,14 @@ class SnapshotInstallTests(TestCase):
         cluster, node = self.follower([1])
         node.hold_disk = True
         entries = tuple(Entry.make(index, 5, EntryKind.NOOP) for index in (3, 4))
-        self.assertIsNone(cluster.send_request(1, 2, AppendRequest(5, 0, 0, LogId(1, 2), entries, 0), sync=False))
+        self.assertIsNone(
+            cluster.send_request(
+                1, 2, AppendRequest(term=5, stream=0, seq=0, prev=LogId(1, 2), entries=entries, commit=0), sync=False
+            )
+        )
         self.install(cluster, LogId(5, 6))
         node.sync(1)
-        reply = cluster.send_request(1, 2, HeartbeatRequest(5, 1, 1), sync=False)
+        reply = cluster.send_request(1, 2, HeartbeatRequest(term=5, commit=1, round=1), sync=False)
         self.assertEqual(reply.last_index, 4)
 
     def test_snapshot_that_contradicts_a_committed_entry_stops_the_node(self) -> None:
@@ -364,7 +383,7 @@ class SnapshotInstallTests(TestCase):
     def test_term_survives_a_snapshot_install(self) -> None:
         """The hard state must not be discarded together with the log (J-88, J-02)."""
         cluster, node = self.follower([1])
-        cluster.send_request(1, 3, HeartbeatRequest(9, 0, 1))
+        cluster.send_request(1, 3, HeartbeatRequest(term=9, commit=0, round=1))
         self.install(cluster, LogId(4, 30))
         node.sync()
         node.restart()
@@ -382,7 +401,7 @@ class SnapshotInstallTests(TestCase):
         """A follower that is receiving a snapshot must not campaign."""
         cluster, node = self.follower([1])
         for _ in range(10):
-            cluster.sleep(1.4)
+            cluster.sleep(1.4)  # just below the shortest election timeout
             self.offer(cluster, LogId(4, 30))
             wake = node.core.next_wake
             assert wake is not None and wake > cluster.now + 1.4
@@ -412,13 +431,13 @@ class SnapshotInstallTests(TestCase):
             cluster[3].hold_disk = False
             cluster[3].start()
             have = crash != "before"
-            self.assertEqual(cluster[3].commands, numbers(20) if have else [], crash)
+            self.assertEqual(cluster[3].commands, numbers(MISSED) if have else [], crash)
             self.assertEqual(cluster[3].core.commit_index == transfer.point.last.index, have)
             cluster.hold_transfers = False
             cluster.advance(8.0)
             leader.propose(b"x")
             cluster.advance(1.0)
-            self.assertEqual(cluster[3].commands, [*numbers(20), b"x"], crash)
+            self.assertEqual(cluster[3].commands, [*numbers(MISSED), b"x"], crash)
 
     def test_commit_index_after_a_restart_includes_all_applied_entries(self) -> None:
         """The state machine may be ahead of the commit index on disk (H-68)."""
@@ -474,7 +493,7 @@ class SnapshotConfigurationTests(TestCase):
         cluster, leader = elected_cluster(3, 4, max_in_snapshot_log_to_keep=0)
         cluster.isolate(1)
         leader.change("lost", voters(1, 4))
-        cluster.sleep(3.1)
+        cluster.sleep(PAST_ELECTION_TIMEOUT)
         cluster[2].input("campaign")
         cluster.settle()
         cluster[2].write(*numbers(5))
@@ -495,8 +514,8 @@ class SnapshotConfigurationTests(TestCase):
         verdict, effects = cluster[3].core.snapshot_offered(1, 1, point.last, cluster.now)
         self.assertEqual(verdict, "accept")
         cluster[3]._execute(effects)
-        cluster[3].machine = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, 51)]
-        cluster[3].commit = 50
+        cluster[3].machine = [Entry.make(index, 1, EntryKind.NOOP) for index in range(1, point.last.index + 1)]
+        cluster[3].commit = point.last.index
         cluster[3].disk.publish(point, cluster[3].machine, installed=True)
         cluster[3].input("install", point)
         self.assertTrue(cluster[3].removed)

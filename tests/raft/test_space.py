@@ -55,6 +55,7 @@ class FullFollowerTests(TestCase):
         asked = cluster.delivered[AppendReply]
         cluster[1].propose(b"x")
         cluster.advance(2.0)
+        # The bound is below the number of heartbeats in that time, which is ten.
         self.assertLess(cluster.delivered[AppendReply] - asked, 8)
 
     def test_full_follower_acknowledges_entries_that_it_already_has(self) -> None:
@@ -62,7 +63,7 @@ class FullFollowerTests(TestCase):
         (again,) = (cluster[1].core.entries(2, 2, 1 << 20) or [])[:1]
         fill_disks(cluster, 3)
         prev = cluster[1].disk.written.entries[0].id
-        request = AppendRequest(cluster[1].core.term, 99, 0, prev, (again,), 0)
+        request = AppendRequest(cluster[1].core.term, stream=99, seq=0, prev=prev, entries=(again,), commit=0)
         reply = cluster.send_request(3, 1, request)
         self.assertEqual((True, False, 2), (reply.success, reply.full, reply.match))
 
@@ -187,6 +188,7 @@ class FullLeaderTests(TestCase):
         cluster[1].propose(*numbers(5))
         propose_freeing(cluster[1], b"delete")
         cluster.advance(1.0)
+        # The cluster has started with six commands.
         self.assertEqual([[*numbers(6), *numbers(5), b"delete"]] * 3, [cluster[i].commands for i in (1, 2, 3)])
 
     def test_batch_with_an_ordinary_command_is_refused_whole_when_disks_are_full(self) -> None:
@@ -210,7 +212,7 @@ class FullLeaderTests(TestCase):
         cluster[2].input("space", False)
         cluster.advance(0.5)
         cluster[3].input("space", False)
-        cluster.advance(6.5)
+        cluster.advance(6.5)  # more than two election timeouts, for the transfer
         leader = cluster.leader()
         self.assertIn(leader.id, (2, 3), "node 1 is still full, so it transferred leadership")
         leader.write(b"x", seconds=0.5)

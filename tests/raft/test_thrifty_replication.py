@@ -12,10 +12,16 @@ from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
 
 FALLBACK_DELAY = 0.0051
 """Slightly more than the time after which the leader sends to all peers."""
+BEFORE_SPARING = 8
+"""How many writes of a burst go to all peers."""
+SPARED_MS, SPARED_ENTRIES, SPARED_BYTES = 25, 256, 64 << 10
+"""A spared peer gets an append after this time, or once so many entries or bytes wait for it."""
+BURST = 20
+"""How many commands :func:`with_node_3_spared` writes."""
 
 
-def write(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> dict[int, int]:
-    """Write commands one at a time, and return the greatest lag of each peer, in entries."""
+def greatest_lags(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> dict[int, int]:
+    """Write commands, one each millisecond by default; return the greatest lag in entries, by the peer's id."""
     lags = dict.fromkeys(leader.core.progress(), 0)
     for _ in range(count):
         leader.write(bytes(size))
@@ -23,6 +29,11 @@ def write(leader: Node, count: int, *, every: float = 0.001, size: int = 1) -> d
         lags = {peer: max(lags[peer], p.lag) for peer, p in leader.core.progress().items()}
         leader.cluster.advance(every)
     return lags
+
+
+def lag_of(peer: int, leader: Node, *, writes: int, **options: Any) -> int:
+    """Write commands, and return the greatest lag that one peer has had meanwhile, in entries."""
+    return greatest_lags(leader, writes, **options)[peer]
 
 
 def read(node: Node, count: int) -> None:
@@ -48,7 +59,7 @@ def over_slow_links(cluster: CoreCluster, start: Callable[[], object]) -> None:
 def with_node_3_spared(**settings: Any) -> tuple[CoreCluster, Node]:
     """Return a cluster whose leader holds entries back from node 3."""
     cluster, leader = elected_cluster(3, **settings)
-    assert write(leader, 20) == {2: 0, 3: 12}
+    assert greatest_lags(leader, BURST) == {2: 0, 3: BURST - BEFORE_SPARING}
     return cluster, leader
 
 
@@ -59,17 +70,18 @@ class DeferredAppendTests(TestCase):
         for size in (2, 3, 4, 5):
             with self.subTest(size=size):
                 _, leader = elected_cluster(size)
-                self.assertEqual(list(write(leader, 100).values()).count(0), size // 2)
+                without_lag = [peer for peer, lag in greatest_lags(leader, 100).items() if lag == 0]
+                self.assertEqual(len(without_lag), size // 2)
 
     def test_peers_outside_the_majority_get_entries_in_batches_every_25_ms(self) -> None:
         cluster, leader = with_node_3_spared()
         cluster.delivered.clear()
-        self.assertLessEqual(write(leader, 100)[3], 25)
-        self.assertEqual(cluster.delivered[AppendRequest], 100 + 4)
+        self.assertLessEqual(lag_of(3, leader, writes=100), SPARED_MS)
+        self.assertEqual(cluster.delivered[AppendRequest], 100 + 100 // SPARED_MS)  # to node 2, and to node 3
 
     def test_all_peers_get_each_entry_at_once_if_writes_are_infrequent(self) -> None:
         _, leader = elected_cluster(3)
-        self.assertEqual(write(leader, 30, every=FALLBACK_DELAY), {2: 0, 3: 0})
+        self.assertEqual(greatest_lags(leader, 30, every=FALLBACK_DELAY), {2: 0, 3: 0})
 
     def test_all_peers_get_each_entry_at_once_if_commits_are_frequent_but_slow(self) -> None:
         cluster, leader = elected_cluster(3, max_payload_entries=10)
@@ -90,10 +102,10 @@ class DeferredAppendTests(TestCase):
 
     def test_leader_defers_fewer_entries_the_larger_they_are(self) -> None:
         """The entries that are deferred for a peer are limited both in number and in total size."""
-        for size, lag in ((1, 255), (20_000, 3), (100_000, 0)):
+        for size, lag in ((1, SPARED_ENTRIES - 1), (20_000, SPARED_BYTES // 20_000), (100_000, 0)):
             with self.subTest(size=size):
                 _, leader = elected_cluster(3)
-                self.assertEqual(write(leader, 300, every=0, size=size)[3], lag)
+                self.assertEqual(lag_of(3, leader, writes=300, every=0, size=size), lag)
 
     def test_deferred_entries_are_sent_soon_after_the_last_write(self) -> None:
         cluster, leader = with_node_3_spared()
@@ -109,7 +121,7 @@ class DeferredAppendTests(TestCase):
                 self.assertNotIn(b"next", leader.commands)
                 cluster.advance(FALLBACK_DELAY)
                 self.assertIn(b"next", leader.commands)
-                self.assertEqual(write(leader, 30)[3], 0)
+                self.assertEqual(lag_of(3, leader, writes=30), 0)
 
     def test_leader_waits_four_round_trips_for_a_stalled_majority_but_25_ms_at_most(self) -> None:
         for round_trip, wait in ((0.003, 0.012), (0.015, 0.025)):
@@ -129,18 +141,20 @@ class DeferredAppendTests(TestCase):
     def test_follower_that_serves_reads_gets_each_entry_at_once(self) -> None:
         cluster, leader = with_node_3_spared()
         read(cluster[3], 1)
-        self.assertEqual(write(leader, 100)[3], 0)
-        self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped reading")
+        # A follower counts as serving clients for one heartbeat interval, which is 200 writes long.
+        self.assertEqual(lag_of(3, leader, writes=100), 0)
+        self.assertGreater(lag_of(3, leader, writes=200), 0, "its clients have stopped reading")
 
     def test_follower_that_forwards_proposals_gets_each_entry_at_once(self) -> None:
         cluster, leader = with_node_3_spared()
         leader.core.forwarded(3, cluster.now)
-        self.assertEqual(write(leader, 100)[3], 0)
-        self.assertGreater(write(leader, 200)[3], 0, "its clients have stopped writing")
+        self.assertEqual(lag_of(3, leader, writes=100), 0)
+        self.assertGreater(lag_of(3, leader, writes=200), 0, "its clients have stopped writing")
 
     def test_learner_gets_each_entry_at_once(self) -> None:
-        _, leader = elected_cluster(3, 4)
-        self.assertEqual(write(leader, 30)[4], 0)
+        learner = 4
+        _, leader = elected_cluster(3, learner)
+        self.assertEqual(lag_of(learner, leader, writes=30), 0)
 
     def test_leadership_can_be_transferred_to_a_peer_with_deferred_entries(self) -> None:
         cluster, leader = with_node_3_spared()
@@ -152,7 +166,7 @@ class DeferredAppendTests(TestCase):
         cluster, leader = with_node_3_spared()
         leader.crash()
         cluster.advance(cluster.config.election_timeout_max)
-        self.assertEqual([len(cluster[2].commands), len(cluster[3].commands)], [20, 20])
+        self.assertEqual([len(cluster[2].commands), len(cluster[3].commands)], [BURST, BURST])
 
 
 class ReadConfirmationTests(TestCase):
@@ -193,7 +207,7 @@ class ReadConfirmationTests(TestCase):
         """Node 3 is not needed for the reads, but would campaign if it got no heartbeats."""
         cluster, leader = elected_cluster(3)
         cluster[3].changes.clear()
-        read(leader, 3500)
+        read(leader, 3500)  # for 3.5 s, which is longer than any election timeout
         self.assertEqual(cluster[3].changes, [])
 
     def test_peer_that_confirms_no_reads_learns_of_a_commit_with_the_next_read(self) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import elected_cluster, numbers, voters
+from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, elected_cluster, numbers, voters
 from zlayer_consensus.errors import NotLeader, TransferFailed, TransferInProgress
 from zlayer_consensus.raft import (
     AppendRequest,
@@ -58,7 +58,7 @@ class TransferTests(TestCase):
         cluster, leader = elected_cluster(3)
         cluster.isolate(1)
         leader.input("transfer", "t", 3)
-        cluster.send_request(1, 2, HeartbeatRequest(2, 0, 1))
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=0, round=1))
         cluster.heal()
         cluster.wire.clear()
         cluster.sleep(3.0)
@@ -105,7 +105,7 @@ class TransferTests(TestCase):
         leader.input("transfer", "self", 1)
         self.assertEqual(leader.done["self"], 1)
         cluster[3].crash()
-        cluster.advance(3.5)
+        cluster.advance(UNTIL_CONSIDERED_DOWN)
         leader.input("transfer", "dead", 3)
         self.assertIsInstance(leader.refused["dead"], TransferFailed)
         self.assertIsNone(leader.core.transferring)
@@ -146,7 +146,7 @@ class TransferTests(TestCase):
         cluster.wire.clear()
         cluster.sleep(2.0)
         for node_id in (2, 3):
-            cluster.send_request(node_id, 2 if node_id == 3 else 3, HeartbeatRequest(5, 0, 1))
+            cluster.send_request(node_id, 2 if node_id == 3 else 3, HeartbeatRequest(term=5, commit=0, round=1))
         self.assertEqual(cluster.send_request(3, 1, late), TimeoutNowReply(5))
         self.assertEqual((cluster[3].role, cluster[3].core.term), (Role.FOLLOWER, 5))
         self.assertIsInstance(cluster.send_request(3, 1, TimeoutNowRequest(5)), TimeoutNowReply)

@@ -24,37 +24,45 @@ class TermTests(TestCase):
 
     def test_node_adopts_a_newer_term_and_refuses_an_older_one(self) -> None:
         cluster = CoreCluster(3)
-        self.assertEqual(cluster.send_request(1, 2, HeartbeatRequest(5, 0, 1)).term, 5)
+        self.assertEqual(cluster.send_request(1, 2, HeartbeatRequest(term=5, commit=0, round=1)).term, 5)
         self.assertEqual((cluster[1].core.term, cluster[1].core.leader_id), (5, 2))
-        old = cluster.send_request(1, 3, HeartbeatRequest(4, 0, 1))
+        old = cluster.send_request(1, 3, HeartbeatRequest(term=4, commit=0, round=1))
         self.assertEqual((old.term, cluster[1].core.leader_id), (5, 2))
-        refused = cluster.send_request(1, 3, AppendRequest(4, 0, 0, CONFIG, (), 0))
+        refused = cluster.send_request(1, 3, AppendRequest(term=4, stream=0, seq=0, prev=CONFIG, entries=(), commit=0))
         self.assertEqual((refused.term, refused.success), (5, False))
 
     def test_reply_with_a_newer_term_deposes_a_leader(self) -> None:
         cluster = CoreCluster(3)
         cluster.elect(1).input("heartbeat")
         request = cluster.sent(HeartbeatRequest, target=2)[0].message
-        cluster[1].input("response", 2, request, HeartbeatReply(7, request.round, 0, 0))
+        cluster[1].input("response", 2, request, HeartbeatReply(term=7, round=request.round, last_index=0, commit=0))
         self.assertEqual((cluster[1].role, cluster[1].core.term, cluster[1].core.leader_id), (Role.FOLLOWER, 7, None))
 
     def test_term_out_of_range_is_refused_without_effect(self) -> None:
         """A node adopts no invalid term from a request or a reply. ``MAX_TERM`` itself is valid (H-15)."""
         cluster = CoreCluster(3)
         for term in (-1, MAX_TERM + 1, 1 << 63):
-            for message in (HeartbeatRequest(term, 0, 1), vote(term), AppendRequest(term, 0, 0, CONFIG, (), 0)):
+            for message in (
+                HeartbeatRequest(term, commit=0, round=1),
+                vote(term),
+                AppendRequest(term, stream=0, seq=0, prev=CONFIG, entries=(), commit=0),
+            ):
                 with self.assertRaises(InvalidMessage):
                     cluster[1].core.request("token", 2, message, cluster.now)
         cluster.elect(1).input("heartbeat")
         request = cluster.sent(HeartbeatRequest, target=2)[0].message
-        cluster[1].input("response", 2, request, HeartbeatReply(1 << 63, request.round, 0, 0))
+        cluster[1].input("response", 2, request, HeartbeatReply(1 << 63, request.round, last_index=0, commit=0))
         self.assertEqual((cluster[1].core.term, cluster[1].role), (1, Role.LEADER))
-        self.assertEqual(cluster.send_request(3, 2, HeartbeatRequest(MAX_TERM, 0, 1)).term, MAX_TERM)
+        self.assertEqual(cluster.send_request(3, 2, HeartbeatRequest(MAX_TERM, commit=0, round=1)).term, MAX_TERM)
 
     def test_node_refuses_a_message_from_itself(self) -> None:
         """A wrong address can make a node connect to itself (H-28, J-65)."""
         cluster = CoreCluster(3)
-        for message in (HeartbeatRequest(3, 0, 1), vote(3), AppendRequest(3, 0, 0, CONFIG, (), 0)):
+        for message in (
+            HeartbeatRequest(term=3, commit=0, round=1),
+            vote(3),
+            AppendRequest(term=3, stream=0, seq=0, prev=CONFIG, entries=(), commit=0),
+        ):
             with self.assertRaises(InvalidMessage):
                 cluster[1].core.request("token", 1, message, cluster.now)
         with self.assertRaises(InvalidMessage):
@@ -151,21 +159,29 @@ class VoteTests(TestCase):
         cluster[1].sync()
         request = cluster.sent(VoteRequest)[0].message
         for peer in (2, 3):
-            cluster[1].input("response", peer, request, VoteReply(1, request.campaign, False, False))
+            cluster[1].input(
+                "response", peer, request, VoteReply(term=1, campaign=request.campaign, pre_vote=False, granted=False)
+            )
         self.assertEqual(cluster[1].role, Role.CANDIDATE)
-        cluster[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
+        cluster[1].input(
+            "response", 4, request, VoteReply(term=1, campaign=request.campaign, pre_vote=False, granted=True)
+        )
         self.assertEqual(cluster[1].role, Role.CANDIDATE)
-        cluster[1].input("response", 4, request, VoteReply(1, request.campaign, False, True))
+        cluster[1].input(
+            "response", 4, request, VoteReply(term=1, campaign=request.campaign, pre_vote=False, granted=True)
+        )
         self.assertEqual(cluster[1].role, Role.CANDIDATE, "one voter counted twice")
-        cluster[1].input("response", 5, request, VoteReply(1, request.campaign, False, True))
+        cluster[1].input(
+            "response", 5, request, VoteReply(term=1, campaign=request.campaign, pre_vote=False, granted=True)
+        )
         self.assertEqual(cluster[1].role, Role.LEADER)
 
     def test_append_in_the_same_term_keeps_the_vote(self) -> None:
         """Only a newer term clears the vote (J-08)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, vote(1))
-        cluster.send_request(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0))
-        cluster.send_request(1, 2, HeartbeatRequest(1, 0, 1))
+        cluster.send_request(1, 2, AppendRequest(term=1, stream=0, seq=0, prev=CONFIG, entries=(), commit=0))
+        cluster.send_request(1, 2, HeartbeatRequest(term=1, commit=0, round=1))
         self.assertEqual(cluster[1].core.voted_for, 2)
         cluster.sleep(10)
         self.assertFalse(cluster.send_request(1, 3, vote(1)).granted)
@@ -174,7 +190,11 @@ class VoteTests(TestCase):
         """Another candidate may have won the term (J-09)."""
         cluster = CoreCluster(3)
         cluster.send_request(1, 2, vote(1))
-        self.assertTrue(cluster.send_request(1, 3, AppendRequest(1, 0, 0, CONFIG, (), 0)).success)
+        self.assertTrue(
+            cluster.send_request(
+                1, 3, AppendRequest(term=1, stream=0, seq=0, prev=CONFIG, entries=(), commit=0)
+            ).success
+        )
         self.assertEqual((cluster[1].core.leader_id, cluster[1].core.voted_for), (3, 2))
 
     def test_candidate_follows_the_leader_of_its_term(self) -> None:
@@ -182,7 +202,9 @@ class VoteTests(TestCase):
         cluster = CoreCluster(3, enable_prevote=False)
         cluster[1].hold_disk = True
         cluster[1].input("campaign")
-        cluster.send_request(1, 2, AppendRequest(1, 0, 0, CONFIG, (), 0), sync=False)
+        cluster.send_request(
+            1, 2, AppendRequest(term=1, stream=0, seq=0, prev=CONFIG, entries=(), commit=0), sync=False
+        )
         self.assertEqual((cluster[1].role, cluster[1].core.voted_for, cluster[1].core.leader_id), (Role.FOLLOWER, 1, 2))
         cluster[1].sync()
         self.assertEqual(cluster.sent(VoteRequest), [])
@@ -190,7 +212,10 @@ class VoteTests(TestCase):
 
     def test_second_leader_in_one_term_stops_the_node(self) -> None:
         """Neither a leader nor a follower may ignore this violation of election safety (H-05)."""
-        for message in (HeartbeatRequest(1, 0, 1), AppendRequest(1, 0, 0, CONFIG, (), 0)):
+        for message in (
+            HeartbeatRequest(term=1, commit=0, round=1),
+            AppendRequest(term=1, stream=0, seq=0, prev=CONFIG, entries=(), commit=0),
+        ):
             cluster = CoreCluster(3, leader=1)
             with self.assertRaisesRegex(InvariantBroken, "term 1"):
                 cluster.send_request(1, 2, message)
@@ -222,4 +247,4 @@ class VoteTests(TestCase):
             self.assertEqual(votes, {node.id: (node.core.term, node.core.voted_for) for node in cluster.nodes.values()})
         cluster.advance(10.0)
         self.assertEqual(cluster.leader().core.term, max(cluster.leaders))
-        self.assertGreater(len(cluster.leaders), 5)
+        self.assertGreater(len(cluster.leaders), 5, "the restarts should have caused many elections")

@@ -34,13 +34,13 @@ class WindowTests(TestCase):
             cluster[1].propose(*numbers(10))
         self.assertEqual([len(message.entries) for message in self.in_flight(cluster)], [10, 10, 10, 10])
         cluster.advance(1.0)
-        self.assertEqual(len(cluster[3].commands), 1000)
+        self.assertEqual(len(cluster[3].commands), 100 * 10)
 
     def test_wan_profile_allows_four_times_as_many_appends_in_flight(self) -> None:
         cluster = CoreCluster(3, _max_inflight_appends=4, profile="wan", leader=1)
         for _ in range(100):
             cluster[1].propose(*numbers(1))
-        self.assertEqual(len(self.in_flight(cluster)), 16)
+        self.assertEqual(len(self.in_flight(cluster)), 4 * cluster.config.max_inflight_appends)
 
     def test_bytes_in_flight_and_bytes_per_append_are_bounded(self) -> None:
         """An entry that exceeds the limit is sent in an append of its own (H-32)."""
@@ -60,7 +60,7 @@ class WindowTests(TestCase):
             for reply in cluster.sent(AppendReply, source=3):
                 cluster.deliver(reply)
         self.assertIn(5000, [size - size % 1000 for size in sizes])
-        self.assertEqual(len(cluster[3].log), 42)
+        self.assertEqual(len(cluster[3].log), 40 + 2)
 
     def test_only_one_append_is_in_flight_while_probing(self) -> None:
         """The leader does not pipeline appends until the logs are known to match."""
@@ -88,7 +88,7 @@ class WindowTests(TestCase):
         cluster[1].input("heartbeat")
         self.assertEqual(len(self.in_flight(cluster)), cluster.config.max_inflight_appends)
         self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
-        self.assertGreater(len(cluster[1].commands), 98)
+        self.assertGreater(len(cluster[1].commands), 98, "of the hundred commands, only the last may still be open")
 
     def test_no_appends_are_sent_after_a_loss_until_the_peer_replies(self) -> None:
         """A peer that is down costs one failed append, and then only heartbeats (J-33)."""
@@ -190,7 +190,9 @@ class ReplyTests(TestCase):
         request = cluster.sent(AppendRequest, target=3)[0].message
         cluster.settle()
         before = leader.core.progress()[3]
-        refusal = AppendReply(1, request.stream, request.seq, False, 0, LogId(0, 0), 0)
+        refusal = AppendReply(
+            term=1, stream=request.stream, seq=request.seq, success=False, match=0, conflict=LogId(0, 0), last_index=0
+        )
         leader.input("response", 3, request, refusal)
         cluster.settle()
         after = leader.core.progress()[3]
@@ -206,28 +208,68 @@ class ReplyTests(TestCase):
         cluster.time_out(AppendRequest, 1, 3)
         stream = requests[1].message
         before = leader.core.progress()[3]
-        leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, False, 0, LogId(0, 0), 0))
+        leader.input(
+            "response",
+            3,
+            stream,
+            AppendReply(
+                term=1, stream=stream.stream, seq=stream.seq, success=False, match=0, conflict=LogId(0, 0), last_index=0
+            ),
+        )
         self.assertEqual(leader.core.progress()[3].match_index, before.match_index)
         probes = len(cluster.sent(AppendRequest, target=3))
         late = requests[2].message
-        leader.input("response", 3, late, AppendReply(1, late.stream, late.seq, False, 0, LogId(0, 0), 0))
+        leader.input(
+            "response",
+            3,
+            late,
+            AppendReply(
+                term=1, stream=late.stream, seq=late.seq, success=False, match=0, conflict=LogId(0, 0), last_index=0
+            ),
+        )
         self.assertEqual(len(cluster.sent(AppendRequest, target=3)), probes, "the probe in flight was abandoned")
         match = stream.prev.index + 1
         cluster.deliver(requests[1])
-        leader.input("response", 3, stream, AppendReply(1, stream.stream, stream.seq, True, match, LogId(0, 0), match))
+        leader.input(
+            "response",
+            3,
+            stream,
+            AppendReply(
+                term=1,
+                stream=stream.stream,
+                seq=stream.seq,
+                success=True,
+                match=match,
+                conflict=LogId(0, 0),
+                last_index=match,
+            ),
+        )
         self.assertEqual(leader.core.progress()[3].match_index, match)
 
     def test_replies_from_an_earlier_term_are_ignored(self) -> None:
         """A reelected leader ignores replies to the requests that it sent in its earlier term (H-23)."""
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
-        beat = HeartbeatRequest(1, 0, 999)
+        beat = HeartbeatRequest(term=1, commit=0, round=999)
         cluster.wire.clear()
         cluster.elect(2)
         cluster.elect(1)
         before = leader.core.progress()[3]
-        leader.input("response", 3, request, AppendReply(1, request.stream, request.seq, True, 2, LogId(0, 0), 2))
-        leader.input("response", 3, beat, HeartbeatReply(1, 999, 0, 0))
+        leader.input(
+            "response",
+            3,
+            request,
+            AppendReply(
+                term=1,
+                stream=request.stream,
+                seq=request.seq,
+                success=True,
+                match=2,
+                conflict=LogId(0, 0),
+                last_index=2,
+            ),
+        )
+        leader.input("response", 3, beat, HeartbeatReply(term=1, round=999, last_index=0, commit=0))
         self.assertEqual(leader.core.progress()[3], before)
 
     def test_next_index_stays_in_range_for_any_conflict_hint(self) -> None:
@@ -244,7 +286,20 @@ class ReplyTests(TestCase):
             cluster.cut({1, 2}, {3})
             leader = cluster.elect(1)
             request = next(item[1].message for item in cluster._lost if isinstance(item[1].message, AppendRequest))
-            leader.input("response", 3, request, AppendReply(4, request.stream, request.seq, False, 0, conflict, 0))
+            leader.input(
+                "response",
+                3,
+                request,
+                AppendReply(
+                    term=4,
+                    stream=request.stream,
+                    seq=request.seq,
+                    success=False,
+                    match=0,
+                    conflict=conflict,
+                    last_index=0,
+                ),
+            )
             progress = leader.core.progress()[3]
             self.assertTrue(0 < progress.next_index <= request.prev.index, conflict)
             cluster.heal()
@@ -256,7 +311,21 @@ class ReplyTests(TestCase):
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
         commit = leader.core.commit_index
-        leader.input("response", 3, request, AppendReply(1, request.stream, request.seq, True, 99, LogId(0, 0), 99))
+        unsent = 99
+        leader.input(
+            "response",
+            3,
+            request,
+            AppendReply(
+                term=1,
+                stream=request.stream,
+                seq=request.seq,
+                success=True,
+                match=unsent,
+                conflict=LogId(0, 0),
+                last_index=unsent,
+            ),
+        )
         self.assertTrue(leader.core.progress()[3].alarmed)
         self.assertEqual(leader.core.commit_index, commit)
         self.assertEqual(leader.core.role, Role.LEADER)
@@ -264,7 +333,7 @@ class ReplyTests(TestCase):
     def test_reply_of_the_wrong_type_is_treated_as_lost(self) -> None:
         cluster, leader = self.leader_with_window()
         request = cluster.sent(AppendRequest, target=3)[0].message
-        leader.input("response", 3, request, HeartbeatReply(1, 1, 0, 0))
+        leader.input("response", 3, request, HeartbeatReply(term=1, round=1, last_index=0, commit=0))
         self.assertEqual(leader.core.progress()[3].state, "probe")
 
 
@@ -288,7 +357,8 @@ class DataLossTests(TestCase):
         cluster = self.wiped()
         cluster.advance(0.5)
         (alarm,) = cluster[1].alarms
-        self.assertEqual((alarm.peer, alarm.match_index, alarm.last_index), (3, 7, 0))
+        acknowledged = 2 + 5  # the configuration and the leader's first entry, and the commands
+        self.assertEqual((alarm.peer, alarm.match_index, alarm.last_index), (3, acknowledged, 0))
         self.assertTrue(cluster[1].core.progress()[3].alarmed)
         self.assertEqual(
             [each.core.distrusted for each in (cluster[1], cluster[2], cluster[3])],
@@ -316,7 +386,7 @@ class DataLossTests(TestCase):
         cluster.sync()
         before = cluster.delivered[AppendRequest]
         cluster.settle()
-        self.assertLess(cluster.delivered[AppendRequest] - before, 5)
+        self.assertLess(cluster.delivered[AppendRequest] - before, 5, "the leader retries in a loop")
         cluster.advance(0.5)
         self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, [*numbers(5), b"a"]))
 

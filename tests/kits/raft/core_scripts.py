@@ -7,10 +7,24 @@ from typing import Any
 from tests.kits.raft.core_cluster import CoreCluster, Node, member
 from zlayer_consensus.raft import AddLearner, ChangeVoters, LogId, VoteRequest
 
-__all__ = ["CONFIG", "add_learners", "cluster_with_commands", "elected_cluster", "numbers", "vote", "voters"]
+__all__ = [
+    "CONFIG",
+    "PAST_ELECTION_TIMEOUT",
+    "UNTIL_CONSIDERED_DOWN",
+    "add_learners",
+    "cluster_with_commands",
+    "elected_cluster",
+    "numbers",
+    "vote",
+    "voters",
+]
 
 CONFIG = LogId(0, 1)
 """The position at which the bootstrapped log ends."""
+PAST_ELECTION_TIMEOUT = 3.1
+"""Seconds: just more than the longest election timeout, by default."""
+UNTIL_CONSIDERED_DOWN = 3.5
+"""Seconds after a crash by which the leader has heard nothing of the member for the longest election timeout."""
 
 
 def numbers(count: int) -> list[bytes]:

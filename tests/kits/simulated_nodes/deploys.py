@@ -23,6 +23,9 @@ from zlayer_consensus.status import ReleaseStatus
 
 from .classes import ClassTestCase, spend
 
+BALANCE = 10
+"""The balance when a test of :class:`DeployTestCase` starts."""
+
 
 class Account:
     """The methods of all releases. An argument of 0 meets an old bug."""
@@ -113,14 +116,14 @@ def release_of(node: zc.ConsensusNode) -> ReleaseStatus:
 
 
 class DeployTestCase(ClassTestCase):
-    """Three voters with default settings, and a balance of 10. Node 1 leads."""
+    """Three voters with default settings, and :data:`BALANCE` in the account. Node 1 leads."""
 
     base: type = Fields
 
     def setUp(self) -> None:
         leader = self.start(release(self.base), 1, 2, 3)
         self.nodes = self.cluster.nodes
-        self.propose(Account.deposit(10))
+        self.propose(Account.deposit(BALANCE))
         if leader.node_id != 1:
             self.cluster.result(leader.transfer_leadership(1))
 

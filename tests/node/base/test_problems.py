@@ -80,7 +80,8 @@ class ProblemRegistryTests(NodeTestCase):
             for _ in range(60):
                 self.cluster.clock.advance(60.0)
                 self.cluster.run(0.1)
-        self.assertEqual(sum("has a leak" in line for line in self.lines), 6)
+        # These are the lines of the second hour.
+        self.assertEqual(sum("has a leak" in line for line in self.lines), 60 // 10)
         self.assertEqual(sum("drips" in line for line in self.lines), 1)
 
 
@@ -101,8 +102,11 @@ class CheckTests(NodeTestCase):
         self.assertEqual(self.kinds(ready=False, not_ready="it lags", full=True, free_bytes=0), ["disk_full"])
 
     def test_loop_stall_is_reported_only_if_longer_than_an_election_timeout(self) -> None:
-        self.assertEqual(self.kinds(loop=LoopStatus(0.02, 9.0, 1.4, 1)), [])
-        self.assertEqual(self.kinds(loop=LoopStatus(0.02, 9.0, 1.6, 1)), ["stalled"])
+        # The shortest election timeout is 1.5 s.
+        self.assertEqual(self.kinds(loop=LoopStatus(interval=0.02, longest=9.0, longest_recent=1.4, stalls=1)), [])
+        self.assertEqual(
+            self.kinds(loop=LoopStatus(interval=0.02, longest=9.0, longest_recent=1.6, stalls=1)), ["stalled"]
+        )
 
     def test_lagging_peer_is_reported_only_if_it_responds(self) -> None:
         for lag, contact, expected in ((5000, 0.1, ["peer_lags"]), (5000, 60.0, []), (5000, None, []), (9, 0.1, [])):

@@ -141,7 +141,7 @@ class SubscriptionTests(ReactingTestCase):
         self.assertEqual(len(changes), 6)
         self.assertEqual(len(self.flushLoggedErrors(SystemExit)), 1, "once, and not for each entry")
         self.assertEqual(failing_tasks(self.leader), {f"calling {faulty.__qualname__}": "SystemExit: odd"})
-        self.cluster.run(61.0, step=0.1)
+        self.cluster.run(61.0, step=0.1)  # a failure is shown for a minute
         self.assertEqual(failing_tasks(self.leader), {})
 
     def test_subscriber_is_not_called_after_unsubscribing(self) -> None:

@@ -24,6 +24,8 @@ from zlayer_consensus.sqlite import ReplicatedDatabase
 
 RUNS: list[str] = []
 """The methods that have been started, whether or not they took effect."""
+SLOW_STEP = 100
+"""What ``slowly`` adds to the counter. By default, ``add`` adds 1."""
 
 
 class Methods(zc.Replicated):
@@ -39,7 +41,7 @@ class Methods(zc.Replicated):
     def slowly(self, seconds: float, can_be_interrupted: bool = True, number: int = 0) -> int:
         RUNS.append("slowly")
         spend(seconds, can_be_interrupted=can_be_interrupted)
-        return self._add(100)
+        return self._add(SLOW_STEP)
 
     @zc.command
     def later(self, seconds: float, count: int = 1) -> None:
@@ -135,7 +137,7 @@ class FieldsTests(EvaluatorTestCase):
         calls = [
             node.propose(Methods.add(), session=session, sequence=1) for node in [*self.cluster.nodes.values()] * 2
         ]
-        self.assertEqual(self.cluster.result(gatherResults(calls)), [1] * 6)
+        self.assertEqual(self.cluster.result(gatherResults(calls)), [1] * len(calls))
         self.assertEqual(self.cluster.result(self.leader.propose(Methods.add(), session=session, sequence=1)), 1)
         self.cluster.error(self.leader.propose(Methods.add(), session=session + 1, sequence=1), SessionExpired)
         self.assertEqual(RUNS, ["add"])
@@ -191,9 +193,10 @@ class FieldsTests(EvaluatorTestCase):
         self.chunk_sizes = ChunkSizes(batch_bytes=1500)
         self.leader = self.start(self.kind, 1)
         let_through = self.hold_changes(self.leader.machine)
-        calls = propose_all(self.leader, [Methods.add()] * 200)
+        commands = [Methods.add()] * 200
+        calls = propose_all(self.leader, commands)
         self.cluster.run(0.5)
-        self.assertLess(len(RUNS), 100)
+        self.assertLess(len(RUNS), len(commands) // 2)
         let_through(200)
         self.assertEqual(self.cluster.result(calls), list(range(1, 201)))
 
@@ -203,9 +206,9 @@ class FieldsTests(EvaluatorTestCase):
         slow = self.leader.propose(Methods.slowly(2), session=session, sequence=1)
         self.cluster.run(0.1)
         self.cluster.result(self.leader.register_session(), 1)  # it does not wait for the method
-        self.assertEqual([self.cluster.result(slow), self.propose(Methods.add())], [100, 101])
+        self.assertEqual([self.cluster.result(slow), self.propose(Methods.add())], [SLOW_STEP, SLOW_STEP + 1])
         self.cluster.error(self.leader.propose(Methods.slowly(2), session=session, sequence=1), SessionExpired)
-        self.assert_value(101)
+        self.assert_value(SLOW_STEP + 1)
 
     def test_context_has_the_wall_clock_and_an_index_for_each_call_of_a_shared_entry(self) -> None:
         calls = [self.leader.propose_with_index(Methods.where()) for _ in range(5)]
@@ -220,9 +223,9 @@ class FieldsTests(EvaluatorTestCase):
         slow = self.cluster.followers()[0].propose(Methods.slowly(4))
         self.cluster.run(1)
         self.assertEqual(self.cluster.result(self.leader.query(self.kind.get()), 0.1), 0)
-        self.assertEqual(self.cluster.result(slow), 100)
+        self.assertEqual(self.cluster.result(slow), SLOW_STEP)
         self.cluster.run(5)
-        self.assert_value(200)
+        self.assert_value(2 * SLOW_STEP)
         self.assertEqual((RUNS, self.leader.term), (["slowly"] * 2, self.term))
         self.assertIn("has run slowly for 4.0 s", problems_of(self.leader, "slow_method")["slowly"])
 
@@ -233,7 +236,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.error(running, zc.OutcomeUnknown)
         self.cluster.error(queued, DeadlineExceeded)
         self.cluster.run(2)
-        self.assert_value(100)
+        self.assert_value(SLOW_STEP)
 
     def test_command_at_the_time_limit_fails_and_the_others_of_its_batch_take_effect_once(self) -> None:
         calls = [Methods.add(), Methods.slowly(inf), Methods.add()]
@@ -241,8 +244,8 @@ class FieldsTests(EvaluatorTestCase):
         assert isinstance(error, zc.CallFailed)
         self.assertEqual((first, error.exception, last), (1, "TimeoutError", 2))
         self.assertIn("method_timeout (5 s)", error.text)
-        self.assertEqual((self.propose(Methods.slowly(0.1)), self.leader.term), (102, self.term))
-        self.assert_value(102)
+        self.assertEqual((self.propose(Methods.slowly(0.1)), self.leader.term), (SLOW_STEP + 2, self.term))
+        self.assert_value(SLOW_STEP + 2)
 
     def test_method_that_cannot_be_interrupted_fails_at_once_until_it_ends_and_then_changes_nothing(self) -> None:
         self.cluster.error(self.leader.propose(Methods.slowly(8, can_be_interrupted=False)), zc.CallFailed)
@@ -253,16 +256,18 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.run(1.5)
         self.assertEqual(list(problems_of(self.leader, "method_hangs")), ["slowly"])
         self.cluster.run(2)
-        self.assertEqual((problems_of(self.leader, "method_hangs"), self.propose(Methods.slowly(0))), ({}, 101))
-        self.assert_value(101)
+        self.assertEqual(
+            (problems_of(self.leader, "method_hangs"), self.propose(Methods.slowly(0))), ({}, SLOW_STEP + 1)
+        )
+        self.assert_value(SLOW_STEP + 1)
 
     def test_timer_whose_method_still_hangs_fails_once_and_runs_only_after_its_pause(self) -> None:
         self.cluster.error(self.leader.propose(Methods.slowly(7, can_be_interrupted=False)), zc.CallFailed)
         self.propose(Methods.later(0))
         self.cluster.run(10, step=0.05)
         self.assertEqual((RUNS, self.leader.metrics().methods["slowly"].calls), (["slowly"], 2))
-        self.cluster.run(45, step=0.05)
-        self.assert_value(100)
+        self.cluster.run(45, step=0.05)  # the pause lasts ten times method_timeout, which is 50 s
+        self.assert_value(SLOW_STEP)
 
     def test_twenty_timers_that_hang_leave_most_of_the_time_to_clients(self) -> None:
         self.propose(Methods.later(inf, count=20))
@@ -280,7 +285,7 @@ class FieldsTests(EvaluatorTestCase):
             self.cluster.result(self.leader.propose(Methods.add()), 0.3)
         self.cluster.step = 0.02  # a status is expensive
         self.cluster.until(lambda: not self.leader.metrics().pending_timers)
-        self.assert_value(5005)
+        self.assert_value(50 * SLOW_STEP + 5)
 
     def test_timer_that_a_pending_command_has_cancelled_does_not_run(self) -> None:
         self.propose(Methods.later(0))
@@ -294,13 +299,13 @@ class FieldsTests(EvaluatorTestCase):
         slow = self.leader.propose(Methods.slowly(3), retry=False)
         self.cluster.run(0.1)
         self.cluster.result(self.leader.transfer_leadership(), 0.5)
-        self.assertEqual((self.cluster.result(slow), RUNS), (100, ["slowly"] * 2))
+        self.assertEqual((self.cluster.result(slow), RUNS), (SLOW_STEP, ["slowly"] * 2))
         successor = self.cluster.leader()
         slow = self.leader.propose(Methods.slowly(3))
         self.cluster.run(0.1)
         self.cluster.result(self.cluster.nodes.pop(successor.node_id).shutdown(), 1)
-        self.assertEqual(self.cluster.result(slow), 200)
-        self.assert_value(200)
+        self.assertEqual(self.cluster.result(slow), 2 * SLOW_STEP)
+        self.assert_value(2 * SLOW_STEP)
 
     def test_evaluation_that_ends_during_a_transfer_that_fails_is_forgotten(self) -> None:
         target = self.cluster.followers()[0]
@@ -309,8 +314,8 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.isolate(target)
         self.cluster.error(self.leader.transfer_leadership(target.node_id), TransferFailed)
         self.cluster.network.heal()
-        self.assertEqual((self.cluster.result(slow), RUNS, self.leader.term), (100, ["slowly"] * 2, self.term))
-        self.assert_value(100)
+        self.assertEqual((self.cluster.result(slow), RUNS, self.leader.term), (SLOW_STEP, ["slowly"] * 2, self.term))
+        self.assert_value(SLOW_STEP)
 
     def test_evaluation_that_ends_when_the_disks_are_full_is_forgotten(self) -> None:
         slow = self.leader.propose(Methods.slowly(1), retry=False)

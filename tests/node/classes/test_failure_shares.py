@@ -24,6 +24,11 @@ from zlayer_consensus.status import ReleaseStatus
     [(5, 4, 0), (5, 4, 0.29), (11, 9, 0), (110, 12, 0), (105, 40, 0.1), (31, 30, 0.4), (350, 271, 0.5)],
 )
 def test_release_fails_at_one_failure_more_than_is_tolerated(calls: int, tolerated: int, share: float) -> None:
+    """The tolerated failures are ``9 + 3 * share * calls``, where the former ``share`` counts as 0.01 at least.
+
+    ``3 * share`` is limited to halfway between ``share`` and 1. The first five calls must not all fail, unless
+    ``share`` is 0.3 or more.
+    """
     assert [fails_too_often(calls, tolerated + more, Sample(share, 100)) for more in (0, 1)] == [False, True]
 
 
@@ -38,6 +43,7 @@ def test_first_calls_may_all_fail_only_after_five_former_failures(share: float, 
 
 
 def test_lucky_sample_does_not_fail_a_release_that_meets_the_old_bug_as_often_as_ever() -> None:
+    # The one failure in 31 calls counts as 2 in 32. So 9 + 3 * 2 / 32 * 169 = 40.7 failures are tolerated.
     assert [fails_too_often(169, failures, Sample(0.032, 31)) for failures in (25, 40, 41)] == [False, False, True]
 
 
@@ -168,7 +174,7 @@ class FieldsTests(DeployTestCase):
         for node_id in (1, 2, 3):
             self.install(node_id, kill=True)
         new = self.deploy(1, "good")
-        self.assertEqual(self.failures([new.query(each) for each in queries]), 20)
+        self.assertEqual(self.failures([new.query(each) for each in queries]), len(queries) // 5)
         self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
 
     def assert_old_failures_at_node_2_excuse_nothing(self, first: int, restarted: int = 0) -> None:
@@ -194,12 +200,12 @@ class FieldsTests(DeployTestCase):
 
     def test_good_release_passes_at_the_one_member_whose_callers_meet_an_old_bug(self) -> None:
         queries = [Account.balance(int(each % 5 >= 2)) for each in range(200)]
-        self.assertEqual(self.failures([self.nodes[2].query(each) for each in queries]), 80)
+        self.assertEqual(self.failures([self.nodes[2].query(each) for each in queries]), len(queries) * 2 // 5)
         for node_id in (1, 3) * 4:
             self.failures([self.nodes[node_id].query(Account.balance()) for _ in range(200)])
         self.cluster.run(12, step=0.05)
         new = self.deploy(2, "good")
-        self.assertEqual(self.failures([new.query(each) for each in queries]), 80)
+        self.assertEqual(self.failures([new.query(each) for each in queries]), len(queries) * 2 // 5)
         self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
 
     def test_method_that_has_often_failed_may_not_fail_always(self) -> None:
@@ -237,7 +243,7 @@ class FieldsTests(DeployTestCase):
     def test_timer_counts_once_however_often_it_is_tried(self) -> None:
         new = self.deploy(2, "good")
         self.propose(Account.deposit_soon(0))
-        self.cluster.run(17, step=0.1)
+        self.cluster.run(17, step=0.1)  # long enough for five attempts
         self.assertEqual((new.metrics().methods["deposit"].failed, self.failure_of(new)), (5, ""))
 
     def deploy_after_timers(self, *releases: str) -> str:
@@ -268,7 +274,7 @@ class FieldsTests(DeployTestCase):
     def test_only_undecodable_calls_that_the_former_release_would_have_accepted_count(self) -> None:
         new = self.deploy(2, OtherParameters)
         wrong: list[dict[str, Any]] = [{"deposit": {"euros": 1}}, {"balance": {"heirs": "x"}}, {"typo": {}}]
-        self.assertEqual(self.failures(self.client_query(new, each) for each in wrong * 5), 15)
+        self.assertEqual(self.failures(self.client_query(new, each) for each in wrong * 5), len(wrong) * 5)
         self.assertEqual(self.failure_of(new), "")
         self.failures(self.client_query(new, {"balance": {}}) for _ in range(5))
         self.assertIn("balance has failed in 5 of 5 calls, last with UnknownCall", self.failure_of(new))
@@ -277,7 +283,7 @@ class FieldsTests(DeployTestCase):
         self.deploy(2, Bids)
         new = self.deploy(3, trait)
         wrong = [{}, BID | {"day": "never"}, BID | {"offers": [{"euros": "1"}]}, BID | {"offers": [1]}, BID | {"x": 1}]
-        self.assertEqual(self.failures([self.json_call(new, {"bid": each}) for each in wrong * 5]), 25)
+        self.assertEqual(self.failures([self.json_call(new, {"bid": each}) for each in wrong * 5]), len(wrong) * 5)
         self.assertEqual(self.failure_of(new), "")
         self.failures([self.json_call(new, {"bid": BID}) for _ in range(5)])
         self.assertIn("bid has failed in 5 of 5 calls", self.failure_of(new))
@@ -311,6 +317,7 @@ class FieldsTests(DeployTestCase):
     def test_calls_that_fail_because_another_one_hangs_count_only_if_none_has_worked(self) -> None:
         for node_id, first, has_failed in ((2, 1, False), (3, -1, True)):
             new = self.deploy(node_id, f"release{node_id}")
+            # Five failures would fail the release, if they counted.
             self.assertGreater(self.failures(new.propose(Account.pad(each)) for each in [first, -1] + [1] * 11), 4)
             self.assertEqual(bool(self.failure_of(new)), has_failed)
 

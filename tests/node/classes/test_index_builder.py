@@ -14,6 +14,8 @@ from zlayer_consensus.errors import TransferFailed
 from zlayer_consensus.node import ChunkSizes
 
 _BUILDING = "it builds its indexes"
+CARDS = 400
+"""How many cards ``fill`` puts into room 0, with the keys from 0 on."""
 
 
 @dataclass
@@ -54,7 +56,7 @@ class IndexBuilderTests(ClassTestCase):
         if (first := self.start(kind, *ids, **settings)).node_id != 1:
             self.cluster.run(1)
             self.cluster.result(first.transfer_leadership(1))
-        self.propose(Plain.put(list(range(400)), 0))
+        self.propose(Plain.put(list(range(CARDS)), 0))
         self.cluster.run(1)
         return self.cluster.nodes[1]
 
@@ -67,7 +69,7 @@ class IndexBuilderTests(ClassTestCase):
         builder = self.restart(2)
         self.kill(3)
         self.cluster.run(4)
-        self.propose(Plain.put([0, 399, 400], 1))  # one that it has indexed, one that it has not, and a new one
+        self.propose(Plain.put([0, CARDS - 1, CARDS], 1))  # one that it has indexed, one that it has not, and a new one
         self.assertRaises(TransferFailed, self.cluster.result, leader.transfer_leadership(2))
         self.failureResultOf(builder.serving.read_index(), zc.NotLeader)  # clients go elsewhere
         self.assertRaises(zc.NotLeader, builder.serving.check_live_queries, needs_leading=False)
@@ -76,8 +78,8 @@ class IndexBuilderTests(ClassTestCase):
         self.assertNoResult(local)
         self.assertEqual(builder.metrics().not_ready, _BUILDING)
         self.ready(builder)
-        self.assertEqual(self.successResultOf(local), [0, 399, 400])
-        self.assertEqual(self.query(Plain.keys(0), builder), list(range(1, 399)))
+        self.assertEqual(self.successResultOf(local), [0, CARDS - 1, CARDS])
+        self.assertEqual(self.query(Plain.keys(0), builder), list(range(1, CARDS - 1)))
         self.assertIn("node 2 has yet to index 300 items", str(self.lines))
         self.assertIn("node 2 has built its indexes in 12 s", str(self.lines))
 
@@ -113,6 +115,7 @@ class IndexBuilderTests(ClassTestCase):
         self.cluster.run(5)
         release = builder.metrics().release
         assert release is not None
+        # The probation of 30 s has started 3 s ago, when the index was built.
         self.assertGreater(release.probation_seconds or 0, 26)
         self.assertEqual(self.query(Plain.keys(1), builder), [0])
         old = self.restart(2, Plain)
@@ -128,7 +131,7 @@ class IndexBuilderTests(ClassTestCase):
         self.cluster.run(4)
         self.assertEqual(learner.metrics().not_ready, _BUILDING)
         self.ready(learner)
-        self.assertEqual(len(self.query(Plain.keys(0), learner)), 400)
+        self.assertEqual(len(self.query(Plain.keys(0), learner)), CARDS)
 
     def test_metrics_of_the_application_are_left_out_while_a_lookup_would_block_the_event_loop(self) -> None:
         self.fill(Indexed, 1)
@@ -137,7 +140,7 @@ class IndexBuilderTests(ClassTestCase):
         self.cluster.run(4)
         self.assertEqual(list(reports.metrics(node.metrics(), set())), [])
         self.ready(node)
-        self.assertEqual([each.samples[0].value for each in reports.metrics(node.metrics(), set())], [400])
+        self.assertEqual([each.samples[0].value for each in reports.metrics(node.metrics(), set())], [CARDS])
 
     def test_query_that_is_queued_when_a_snapshot_arrives_waits_for_the_indexes(self) -> None:
         leader = self.fill(Indexed, 1, 2, 3, max_in_snapshot_log_to_keep=0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from zlayer_consensus.errors import MemberUnfit
 
 
@@ -32,7 +32,7 @@ class FieldsLearnerTests(DeployTestCase):
 
     def test_such_a_learner_goes_on_while_the_voters_get_other_declarations(self) -> None:
         node = self.learner("settings")
-        for balance, traits in ((11, [Notes]), (12, ["cents"])):
+        for balance, traits in ((BALANCE + 1, [Notes]), (BALANCE + 2, ["cents"])):
             self.propose(Account.deposit(1), self.deploy(2, *traits))
             self.assertEqual((self.query(Account.balance(), node), node.metrics().not_ready), (balance, ""))
 
@@ -40,7 +40,7 @@ class FieldsLearnerTests(DeployTestCase):
         node, queries = self.learner(), [Account.balance(each % 3) for each in range(60)]
         self.failures([node.query(each) for each in queries])
         new = self.deploy(2, "cents")
-        self.assertEqual(self.failures([node.query(each) for each in queries]), 20)
+        self.assertEqual(self.failures([node.query(each) for each in queries]), len(queries) // 3)
         self.cluster.run(0.3)
         self.assertEqual(release_of(new).failure, "")
 
@@ -69,7 +69,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.deploy_a_bug(2)
         node = self.learner("bug")
         self.assertEqual(node.metrics().not_ready, "its release has failed")
-        self.assertEqual(self.cluster.result(node.query(Account.balance())), 10)
+        self.assertEqual(self.cluster.result(node.query(Account.balance())), BALANCE)
 
 
 class DatabaseLearnerTests(FieldsLearnerTests):

@@ -18,6 +18,8 @@ from zlayer_consensus.replicated._draft import Draft
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 RUNS: list[float] = []
+QUEUED = 40
+"""How many commands ``fill_queue`` proposes."""
 
 
 @dataclass
@@ -78,7 +80,7 @@ class OverloadTests(ClassTestCase):
         self.assertEqual(len(problems_of(self.leader, "too_many_commands")), 1)
         outcomes = self.outcomes(calls)
         self.assertEqual(outcomes.keys(), {"ok", "Overloaded"}, outcomes)
-        self.assertGreater(outcomes["ok"], 95)
+        self.assertGreater(outcomes["ok"], 95)  # the leader can run 100 in that time
         self.assertEqual((len(RUNS), self.query(Work.count())), (outcomes["ok"], outcomes["ok"]))
 
     def test_leader_goes_on_at_its_capacity_and_refuses_the_other_commands(self) -> None:
@@ -91,8 +93,8 @@ class OverloadTests(ClassTestCase):
         self.overload(self.follower, retry=False)
 
     def fill_queue(self) -> list[Deferred[Any]]:
-        calls = [self.leader.propose(Work.run(0.5), retry=False, timeout=60) for _ in range(40)]
-        self.cluster.run(2.6)
+        calls = [self.leader.propose(Work.run(0.5), retry=False, timeout=60) for _ in range(QUEUED)]
+        self.cluster.run(2.6)  # five have run, so the leader knows what they cost
         return calls
 
     def test_command_is_refused_at_once_only_if_its_own_timeout_is_too_short(self) -> None:
@@ -100,7 +102,7 @@ class OverloadTests(ClassTestCase):
         refused = self.leader.propose(Work.run(0.05), retry=False)
         self.cluster.run(0.02)
         self.failureResultOf(refused, Overloaded)
-        self.assertEqual(self.outcomes(calls), {"ok": 40})
+        self.assertEqual(self.outcomes(calls), {"ok": QUEUED})
 
     def assert_refusal_does_not_wait_for_a_command_with_more_time(self, **options: Any) -> None:
         calls = [self.follower.propose(Work.run(0), timeout=each, **options) for each in (200, 2, 200)]
@@ -113,7 +115,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(1.6)
         self.cluster.result(self.follower.register_session())  # its quick reply says nothing about the queue
         self.assert_refusal_does_not_wait_for_a_command_with_more_time()
-        self.assertEqual(self.outcomes(calls), {"ok": 41})
+        self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
     def test_command_is_refused_in_time_at_a_follower_that_has_had_only_refusals(self) -> None:
         self.fill_queue()
@@ -126,7 +128,7 @@ class OverloadTests(ClassTestCase):
             calls += [self.follower.propose(Work.run(0), timeout=60 * 1.11**n, retry=False) for n in range(35)]
             self.cluster.run(1.6)
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
-        self.assertEqual(self.outcomes(calls), {"ok": 145})
+        self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
     def test_command_is_refused_in_time_behind_a_burst_at_a_follower_that_was_idle(self) -> None:
         calls = [self.follower.propose(Work.run(0.1), timeout=60, retry=False) for _ in range(50)]
@@ -143,7 +145,7 @@ class OverloadTests(ClassTestCase):
         self.propose(Work.run(0), self.follower)
         calls = [self.follower.propose(Work.run(0), timeout=2)]
         calls += [self.follower.propose(Work.run(0.1), timeout=60) for _ in range(50)]
-        self.assertEqual(self.outcomes(calls), {"ok": 51})
+        self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
     def test_lost_reply_does_not_hold_up_ordered_calls_whose_timeouts_alternate(self) -> None:
         self.propose(Work.run(0), self.follower)
@@ -153,7 +155,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(2)
         link.reply_loss = 0
         calls += [self.follower.propose(Work.run(0), timeout=each) for each in (60, 2) * 50]
-        self.assertEqual(self.outcomes(calls), {"ok": 101})
+        self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
     def test_calls_whose_timeouts_alternate_share_a_slow_round_trip_when_an_overload_is_over(self) -> None:
         self.cluster.network.default.delay = (0.1, 0.1)
@@ -169,7 +171,7 @@ class OverloadTests(ClassTestCase):
         self.fill_queue()
         first = self.leader.propose(Work.run(0.05), session=session, sequence=1, timeout=60)
         self.cluster.error(self.leader.propose(Work.run(0.05), session=session, sequence=1), DeadlineExceeded)
-        self.assertEqual(self.cluster.result(first), 41)
+        self.assertEqual(self.cluster.result(first), QUEUED + 1)
 
     def test_follower_that_has_seen_a_refusal_still_repeats_a_call_whose_reply_is_lost(self) -> None:
         self.propose(Work.run(0), self.follower)
@@ -181,18 +183,18 @@ class OverloadTests(ClassTestCase):
         call = self.follower.propose(Work.run(0), timeout=29)
         self.cluster.run(1)
         link.reply_loss = 0
-        self.assertEqual(self.cluster.result(call, 10), 42)
+        self.assertEqual(self.cluster.result(call, 10), QUEUED + 2)  # with the first call and this one
 
     def test_command_of_an_operator_is_not_refused(self) -> None:
         calls = self.fill_queue()
         cancelling = Work._zconsensus_change_timer("anna", "cancel", "")
         self.cluster.error(self.leader.propose(cancelling, retry=False), DeadlineExceeded)
-        self.assertEqual(self.outcomes(calls), {"ok": 40})
+        self.assertEqual(self.outcomes(calls), {"ok": QUEUED})
 
     def test_tasks_start_and_end_before_the_commands_that_wait(self) -> None:
         calls = [self.leader.propose(Work.enqueue(20), retry=False), *self.fill_queue()]
         self.assertEqual((calls[0].called, self.leader.metrics().tasks), (True, {}))
-        self.assertEqual(self.outcomes(calls), {"ok": 41})
+        self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
     def test_tasks_start_and_end_while_callers_keep_the_leader_at_its_limit_of_proposals(self) -> None:
         node = self.start(Work, 1, max_pending_proposals=5)
@@ -219,7 +221,7 @@ class OverloadTests(ClassTestCase):
         self.propose(Work.enqueue(60))
         calls = [self.leader.propose(Work.run(0.02), timeout=60) for _ in range(150)]
         self.cluster.run(3, step=0.002)
-        self.assertIn(len(RUNS), range(65, 90))
+        self.assertIn(len(RUNS), range(65, 90))  # half of the 3 s is enough for 75
         self.assertEqual(self.outcomes(calls), {"ok": 150})
 
     def test_task_whose_start_cannot_be_recorded_is_reported_until_it_starts(self) -> None:
@@ -252,7 +254,9 @@ class OverloadTests(ClassTestCase):
         for _ in range(5):
             self.propose(Work.run(1))
         self.cluster.run(20, step=0.05)
-        self.assertEqual(self.outcomes([self.leader.propose(Work.run(each)) for each in [3, *[0] * 50]]), {"ok": 51})
+        self.assertEqual(
+            self.outcomes([self.leader.propose(Work.run(each)) for each in [3, *[0] * 50]]), {"ok": 1 + 50}
+        )
 
     def test_refusals_at_the_limits_of_a_node_are_reported(self) -> None:
         node = self.start(Work, 1, max_pending_proposals=5, _max_pending_reads=5)
@@ -262,7 +266,7 @@ class OverloadTests(ClassTestCase):
     def test_command_that_finds_the_queue_empty_runs_however_slow_its_method_has_been(self) -> None:
         for _ in range(5):
             self.propose(Work.run(2))
-        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=0.5)), 6)
+        self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=0.5)), 5 + 1)
 
     def test_one_slow_call_does_not_get_a_burst_of_quick_ones_refused(self) -> None:
         self.propose(Work.run(0))

@@ -17,6 +17,11 @@ from zlayer_consensus.replicated._records import RELEASE
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
+BALANCE = 5
+"""The euros in the bank when a test starts."""
+FIRST_CALLS = 5
+"""A release fails if so many first calls of a method all fail. The former release then runs the further ones."""
+
 
 @dataclass
 class Bank(zc.Replicated, name="bank"):
@@ -110,7 +115,7 @@ class TwoTables(OneTable, name="tables"):
 class BankTestCase(ClassTestCase):
     def setUp(self) -> None:
         self.old = self.start(Bank, 1, 2, 3)
-        self.propose(Bank.deposit(5))
+        self.propose(Bank.deposit(BALANCE))
         self.one, self.other = sorted(each.node_id for each in self.cluster.followers())
 
     def restart(self, node_id: int, kind: Any = None, *, kill: bool = False, **settings: Any) -> zc.ConsensusNode:
@@ -131,7 +136,7 @@ class BankTestCase(ClassTestCase):
 
     def deploy_a_bug(self, kind: Any = Buggy) -> zc.ConsensusNode:
         new = self.deploy(self.one, kind)
-        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 5)
+        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), FIRST_CALLS)
         return new
 
 
@@ -143,7 +148,7 @@ class ProbationTests(BankTestCase):
         self.cluster.run(25, step=0.05)
         self.old.on_state_change(changes.append)
         self.assertEqual(second.metrics().not_ready, "its release is on probation at another member")
-        self.assertEqual(round(release_of(first).probation_seconds or 0), 5)
+        self.assertEqual(round(release_of(first).probation_seconds or 0), 30 - 25)  # the probation lasts 30 s
         self.cluster.result(second.wait.ready(), 6)
         self.cluster.settle()
         self.assertEqual((first.is_leader, release_of(first).is_on_probation, changes), (True, False, []))
@@ -158,7 +163,7 @@ class ProbationTests(BankTestCase):
         self.assertRegex(problems_of(new, "release_failed")["deposit"], "in 5 of 5 calls, last with KeyError$")
         self.assertEqual(release_of(new).failure_text, "'secret'")
         self.assertNotIn("secret", repr(without_texts(new.metrics())))
-        self.assertEqual(self.cluster.result(new.read_state(lambda bank: bank.euros)), 10)
+        self.assertEqual(self.cluster.result(new.read_state(lambda bank: bank.euros)), BALANCE + 10 - FIRST_CALLS)
 
     def test_member_without_barriers_reports_that_its_release_has_failed(self) -> None:
         self.deploy_a_bug()
@@ -186,13 +191,13 @@ class ProbationTests(BankTestCase):
         self.failures(*calls)
         self.cluster.run(0.5)
         new = self.deploy(self.one, Good)
-        self.assertEqual(self.failures(*calls), 60)
+        self.assertEqual(self.failures(*calls), 4 * 15)  # the failures and the refusals
         self.assertEqual((new.is_leader, release_of(new).failure), (True, ""))
 
     def test_failures_of_a_failed_release_do_not_excuse_the_next_one(self) -> None:
         self.deploy_a_bug()
         self.deploy(self.other, StillBuggy)
-        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 5)
+        self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), FIRST_CALLS)
 
     def test_failed_release_is_accepted_by_a_member_without_probation(self) -> None:
         self.deploy_a_bug()
@@ -237,7 +242,7 @@ class MigrationTests(BankTestCase):
         leader = self.cluster.leader([self.old.node_id, self.other])
         self.assertIn(f"lacks cents, which node {self.one} may have", problems_of(leader, "migration_awaited")[""])
         self.cluster.network.heal()
-        self.assertEqual((self.failures(Bank.deposit(2)), self.query(Bank.balance(), new)), (0, 7))
+        self.assertEqual((self.failures(Bank.deposit(2)), self.query(Bank.balance(), new)), (0, BALANCE + 2))
 
     def test_writes_go_on_when_the_only_member_with_a_migration_is_removed(self) -> None:
         self.deploy(self.one, Cents)
@@ -256,7 +261,8 @@ class MigrationTests(BankTestCase):
         self.roll_back()
         error = self.cluster.error(self.restart(self.one, Cents).wait.ready(), MemberUnfit)
         self.assertIn('"cents_after_rollback": lambda data: None', error.reason)
-        self.assertEqual(self.query(Bank.balance(), self.deploy(self.one, CentsAgain)), 7)
+        # The rollback has deposited two euros.
+        self.assertEqual(self.query(Bank.balance(), self.deploy(self.one, CentsAgain)), BALANCE + 2)
         self.roll_back()
         error = self.cluster.error(self.restart(self.one, CentsAgain).wait.ready(), MemberUnfit)
         self.assertIn('"cents_after_rollback_2"', error.reason)
@@ -272,12 +278,12 @@ class MigrationTests(BankTestCase):
         self.deploy(self.one, Cents)
         self.deploy(self.one, Bank)
         self.assertEqual(self.failures(Bank.deposit(-1)), 1)
-        self.assertEqual(self.query(Bank.balance(), self.deploy(self.one, Cents)), 5)
+        self.assertEqual(self.query(Bank.balance(), self.deploy(self.one, Cents)), BALANCE)
 
     def test_stale_release_does_not_lead_and_is_ready_only_if_it_adds_nothing(self) -> None:
         new = self.deploy(self.one, Cents)
         stale = self.deploy(self.other, Good)
-        self.assertEqual((self.query(Bank.balance(), stale), release_of(stale).number), (5, 0))
+        self.assertEqual((self.query(Bank.balance(), stale), release_of(stale).number), (BALANCE, 0))
         stale = self.restart(self.other, StaleWithMethod)
         self.cluster.run(3)
         self.assertEqual(stale.metrics().not_ready, "it lacks a migration that has run, so it cannot add note")
@@ -289,7 +295,7 @@ class MigrationTests(BankTestCase):
         self.cluster.run(15, step=0.05)
         self.assertRegex(problems_of(new, "slow_migration")[""], r"slow for 1\d s")
         self.cluster.result(new.wait.ready())
-        self.assertGreater(release_of(new).probation_seconds or 0, 29)
+        self.assertGreater(release_of(new).probation_seconds or 0, 29)  # of 30 s
 
     def test_member_whose_migration_would_wait_for_disk_space_is_unfit_meanwhile(self) -> None:
         self.fill_disk(self.old)
@@ -393,7 +399,7 @@ def test_state_forgets_the_oldest_releases() -> None:
         machine.use_label(str(label))
         machine.apply([machine.draft().migrate(context, b"").changes], context)
     assert machine.release(b"").number == 60
-    assert sum(key.startswith(RELEASE) for key in machine.records.releases) == 50
+    assert sum(key.startswith(RELEASE) for key in machine.records.releases) == 50  # the most that are kept
 
 
 @pytest.mark.parametrize("probation", [0, 10])

@@ -95,7 +95,7 @@ class BatchTests(ClassTestCase):
         late = self.ask(2)
         self.cluster.clock.advance(0)
         self.threads[0].release()
-        self.assertEqual(self.outcomes(early + late), [0, 1, 102])
+        self.assertEqual(self.outcomes(early + late), [0, 1, 2 + 100])  # only the late one sees the row
 
     def test_slow_query_holds_up_neither_earlier_nor_later_ones_for_more_than_4_ms(self) -> None:
         def slow(_connection: object) -> None:
@@ -131,7 +131,7 @@ class BatchTests(ClassTestCase):
 
     def test_only_the_query_that_has_run_for_method_timeout_counts_as_failed(self) -> None:
         calls = self.ask_held(0, 1, 2)
-        DURING[1] = lambda _: self.cluster.run(11)
+        DURING[1] = lambda _: self.cluster.run(11)  # longer than the default timeout of a query
         self.threads[0].release()
         self.assertEqual(self.outcomes(calls), [0, zc.DeadlineExceeded, 2])
         self.assertEqual(self.node.metrics().methods["count"].failed, 1)

@@ -58,6 +58,7 @@ class FieldsTests(ClassTestCase):
         self.assertEqual(self.outcomes(calls[:200]).keys(), {"ok", "Overloaded"})
         outcomes = self.outcomes(calls[200:])
         self.assertEqual(outcomes.keys(), {"ok", "Overloaded"})
+        # These have arrived during 8 s, and the member can run 20 a second.
         self.assertIn(outcomes["ok"], range(140, 170))
         self.assertEqual([each.kind for each in self.node.metrics().problems], ["too_many_queries"])
         seconds = self.node.metrics().methods["take"].seconds

@@ -22,6 +22,8 @@ MIGRATED: list[str] = []
 """The migration functions that have been started."""
 SLOW: list[float] = []
 """Seconds that the next ones take."""
+OLD_TTL, NEW_TTL = 60, 120
+"""The defaults of ``ttl`` in the first two releases. ``hold`` returns its ``ttl``."""
 
 
 @dataclass
@@ -35,7 +37,7 @@ class First(zc.Replicated, name="shop"):
     holds: dict[str, Hold] = field(default_factory=dict)
 
     @zc.command
-    def hold(self, seat: str, ttl: int = 60, expires: float = 3600) -> int:
+    def hold(self, seat: str, ttl: int = OLD_TTL, expires: float = 3600) -> int:
         self.holds[seat] = Hold("anna", ttl)
         self.timers.set(First._expire(seat), after=expires)
         return ttl
@@ -58,7 +60,7 @@ class Second(zc.Replicated, name="shop"):
     sold: int = 0
 
     @zc.command
-    def hold(self, seat: str, ttl: int = 120, expires: float = 3600) -> int:
+    def hold(self, seat: str, ttl: int = NEW_TTL, expires: float = 3600) -> int:
         self.holds[seat] = Hold("anna", ttl)
         return ttl
 
@@ -200,10 +202,11 @@ class DeployTests(ReleaseTestCase):
         new, expired = self.deploy(self.one, Second), list[Any]()
         new.on_state_change(lambda change: expired.extend(change.result if isinstance(change, zc.TimerFired) else ()))
         self.assertEqual(
-            [self.propose(call, self.leader) for call in (First.hold("B", 60), First.hold("C"))], [60, 120]
+            [self.propose(call, self.leader) for call in (First.hold("B", OLD_TTL), First.hold("C"))],
+            [OLD_TTL, NEW_TTL],
         )
         self.cluster.until(lambda: bool(expired))
-        self.assertEqual(expired[0].result, 60)
+        self.assertEqual(expired[0].result, OLD_TTL)
 
     def test_newest_release_leads_again_after_an_election_before_an_older_one_runs_a_command(self) -> None:
         first, second = self.deploy(self.one, Second), self.deploy(self.other, Second)
@@ -228,7 +231,7 @@ class DeployTests(ReleaseTestCase):
     def test_rollback_keeps_the_data_and_the_timers_that_the_old_release_does_not_know(self) -> None:
         self.propose(Second.buy("A1"), self.deploy(self.one, Second))
         self.deploy(self.one, First)
-        self.assertEqual(self.propose(First.hold("A2")), 60)
+        self.assertEqual(self.propose(First.hold("A2")), OLD_TTL)
         self.cluster.run(25, step=0.05)
         self.assertIn("last with UnknownCall", problems_of(self.leader, "timers_fail")["_thank"])
         new = self.deploy(self.other, Second)
@@ -255,7 +258,7 @@ class DeployTests(ReleaseTestCase):
 
     def assert_leads_only_when_caught_up(self, new: zc.ConsensusNode, let_through: Callable[[int], None]) -> None:
         self.cluster.run(6, step=0.02)
-        self.assertEqual(self.cluster.result(self.leader.propose(First.hold("B1")), 0.1), 60)
+        self.assertEqual(self.cluster.result(self.leader.propose(First.hold("B1")), 0.1), OLD_TTL)
         self.assertEqual([each for each in self.lines if "hands over" in each], [])
         let_through(100)
         self.cluster.until(lambda: new.is_leader)
@@ -277,7 +280,7 @@ class DeployTests(ReleaseTestCase):
         self.cluster.result(self.leader.add_learner(4, new.peer_address))
         self.cluster.settle()
         let_through = self.hold_changes(new.machine)
-        self.cluster.result(propose_all(self.leader, [First.hold("A1")] * 1100))
+        self.cluster.result(propose_all(self.leader, [First.hold("A1")] * 1100))  # it may lag by 1,000
         self.cluster.run(0.5)  # the leader asks for its status again
         self.cluster.result(self.leader.add_voter(4, new.peer_address))
         self.assert_leads_only_when_caught_up(new, let_through)
@@ -306,14 +309,14 @@ class DeployTests(ReleaseTestCase):
         self.cluster.error(broken.query(Renamed.count(), stale=True), MemberUnfit)
         self.cluster.run(20, step=0.05)
         self.assertEqual((broken.is_leader, MIGRATED), (False, ["buyer"]))
-        self.assertEqual((self.propose(First.hold("A2")), self.query(First.count())), (60, 2))
+        self.assertEqual((self.propose(First.hold("A2")), self.query(First.count())), (OLD_TTL, 2))
         self.cluster.error(self.leader.transfer_leadership(self.one), TransferFailed)
         self.assertEqual(self.propose(Renamed.buyers(), self.deploy(self.one, Renamed)), ["anna", "anna"])
 
     def test_member_whose_fields_need_a_migration_is_unfit_and_still_votes(self) -> None:
         self.assert_unfit(self.restart(self.one, Unmigrated), "holds")
         self.kill(self.other)
-        self.assertEqual((self.propose(First.hold("A2")), self.leader.is_leader), (60, True))
+        self.assertEqual((self.propose(First.hold("A2")), self.leader.is_leader), (OLD_TTL, True))
 
     def test_commands_fail_at_once_and_cluster_time_stands_still_if_no_voter_is_fit(self) -> None:
         nodes = [self.restart(node_id, Broken) for node_id in (1, 2, 3)]
@@ -346,7 +349,7 @@ class LongMigrationTests(ReleaseTestCase):
         term, before, call = new.term, parts(new).core.elapsed_ms, new.propose(Renamed.buyers())
         self.assertEqual((new.metrics().release.is_migrating, new.metrics().ready), (True, False))  # type: ignore[union-attr]
         self.assertEqual((self.cluster.result(call), new.term), (["anna"] * 100, term))
-        self.assertLess(parts(new).core.elapsed_ms - before, 1000)
+        self.assertLess(parts(new).core.elapsed_ms - before, 1000)  # although the migration has taken 8 s
 
     def test_parts_of_a_leader_that_is_killed_have_no_effect_and_no_snapshot_lies_between_parts(self) -> None:
         new = self.restart(self.one, Renamed)
@@ -413,7 +416,7 @@ def test_cluster_for_tests_takes_calls_of_both_classes_through_a_deploy_and_its_
         cluster.propose(First.hold("A1"))
         cluster.restart(1, Second)
         assert cluster.propose(Second.buy("A1"))
-        assert (cluster.propose(First.hold("A2", 60)), cluster.at(2).query(Second.count())) == (60, 2)
+        assert (cluster.propose(First.hold("A2", OLD_TTL)), cluster.at(2).query(Second.count())) == (OLD_TTL, 2)
         cluster.restart(1, First)
         with pytest.raises(zc.UnknownCall):
             cluster.propose(Second.buy("A2"))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
 from zlayer_consensus.node import Trial
@@ -52,7 +52,7 @@ class FieldsTests(DeployTestCase):
         self.assertLess(parts(leader).core.elapsed_ms - before, 2000)  # nobody could renew a lease meanwhile
 
     def assert_does_not_migrate(self, leader: zc.ConsensusNode, *traits_of_better: Any) -> None:
-        self.cluster.run(11, step=0.1)
+        self.cluster.run(11, step=0.1)  # longer than the 10 s for which commands are deferred
         self.cluster.error(leader.propose(Account.pad(0), timeout=1), DeadlineExceeded)
         self.assertIn("does not run cents, since node 1 may", problems_of(leader, "migration_awaited")[""])
         self.propose(Account.deposit(1), self.deploy(1, *traits_of_better))
@@ -114,7 +114,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.result(new.transfer_leadership(3))
         self.cluster.result(other.transfer_leadership(2))
         self.cluster.run(2)
-        self.assertGreater(release_of(new).probation_seconds or 0, 25)
+        self.assertGreater(release_of(new).probation_seconds or 0, 25)  # of 30 s; without a new start, 8 would be left
 
     def fail_transfers(self) -> list[float]:
         """Let the handovers of node 1 fail, and return a list that gets their times."""
@@ -131,14 +131,15 @@ class FieldsTests(DeployTestCase):
     def test_handover_that_fails_is_repeated_after_a_pause_and_each_one_counts(self) -> None:
         times, new = self.fail_transfers(), self.install(2, "good")
         self.cluster.until(lambda: "handed the lead 3 times" in release_of(new).failure)
-        self.assertEqual([later - earlier >= 6 for earlier, later in pairwise(times)], [True, True])
+        pause = 2 * zc.ConsensusConfig().election_timeout_max
+        self.assertEqual([later - earlier >= pause for earlier, later in pairwise(times)], [True, True])
 
     def test_failed_release_runs_no_migration_while_a_voter_is_silent_and_forwards_queries(self) -> None:
         processor: Any = parts(self.nodes[1]).processor
         processor.release.probation._decide(release_of(self.install(2, "cents")).id, Trial(3, "it has crashed"))
         self.cluster.run(0.5)
         self.assert_does_not_migrate(self.leave_alone("cents"))
-        self.assertEqual(self.query(Account.balance(), self.nodes[2]), 11)
+        self.assertEqual(self.query(Account.balance(), self.nodes[2]), BALANCE + 1)
 
     def test_new_release_has_its_probation_while_a_voter_is_silent_and_passes_it(self) -> None:
         leader = self.leave_alone("good")
@@ -271,4 +272,4 @@ class DatabaseTests(FieldsTests):
             self.install(2, LiteralSql)
             self.cluster.run(2, step=0.05)
             self.assertEqual(list(problems_of(self.nodes[2], "fields_unusable").values()), expected)
-        self.assertEqual(self.query(Account.balance(), self.deploy(2, "cents", "drop")), 10)
+        self.assertEqual(self.query(Account.balance(), self.deploy(2, "cents", "drop")), BALANCE)

@@ -37,7 +37,7 @@ class CommandCheckTests(NodeTestCase):
             self.assertEqual(cluster.error(bug, CommandRefused).reason, "check_failed")
             cluster.result(small)
         self.assertEqual(cluster.leader().machine.state, {"small": 2})
-        self.assertEqual(len(self.checked), 6)
+        self.assertEqual(len(self.checked), len(writes) * len(keys))
         self.flushLoggedErrors(KeyError)
 
     def test_faulty_check_refuses_the_command_at_leader_and_follower_and_is_logged(self) -> None:

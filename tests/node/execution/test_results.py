@@ -126,13 +126,14 @@ class IsolationTests(ResultTestCase):
     """No caller gets a reference into a replica's state."""
 
     def test_changing_a_result_does_not_change_state(self) -> None:
-        for propose in self.ways():
+        ways = self.ways()
+        for propose in ways:
             result = self.cluster.result(propose(["add", {"name": "a"}]))
             result["name"] = "changed"
         everything = self.cluster.result(self.leader.propose(["all"]))
         everything["jobs"].clear()
         self.assert_healthy()
-        self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * 6})
+        self.assertEqual(self.cluster.states()[0], {"jobs": [{"name": "a"}] * len(ways)})
 
     def test_changing_a_command_after_proposing_does_not_change_state(self) -> None:
         job = {"name": "a"}

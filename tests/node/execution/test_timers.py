@@ -68,6 +68,7 @@ class TimerFiringTests(TimersTestCase):
 
     def assert_fires_in_idle_cluster(self, leader: ConsensusNode) -> None:
         started = self.set("a", 700)
+        # Cluster time is rounded to a millisecond. The entry then needs a moment to be committed.
         self.assertTrue(0.699 <= self.until_none_left() - started < 0.75)
         self.cluster.settle()
         last = leader.metrics().last.index
@@ -107,7 +108,7 @@ class TimerFiringTests(TimersTestCase):
         self.until_none_left()
         self.assertEqual([each.result for each in self.fired[leader.node_id]], [f"{n:02}" for n in range(50)])
         times = timer_entries(leader)
-        self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)
+        self.assertGreaterEqual(min(b - a for a, b in pairwise(times)), 9)  # 10 ms, less the rounding
         self.assertEqual(failing_tasks(leader), {})
 
     def test_busy_leader_does_not_call_next_timer_after_every_entry(self) -> None:
@@ -130,6 +131,7 @@ class ClusterFaultTests(TimersTestCase):
         for _ in range(2):
             self.cluster.run(11.0, step=0.05)
             self.cluster.result(self.cluster.leader().transfer_leadership())
+        # The time is recorded every 3 s. So each of the two transfers loses 3 s at most, and ten entries record it.
         self.assertTrue(30 <= self.until_none_left() - started < 37)
         self.assertLessEqual(len(timer_entries(self.cluster.leader())), 11)
 
@@ -201,6 +203,7 @@ class ApplicationMistakeTests(TimersTestCase):
         self.cluster.until(lambda: bool(failing_tasks(leader)))
         self.assertIn("on_timer must remove", failing_tasks(leader)["running timers"])
         self.cluster.run(1.0)
+        # The leader appends at most one such entry in 10 ms.
         self.assertLessEqual(len(timer_entries(leader)), 100 * (self.cluster.clock.seconds() - started))
         self.assertEqual(len([line for line in lines if line.startswith("error") and "is still due" in line]), 1)
         self.set("a", None)

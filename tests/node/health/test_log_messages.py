@@ -81,6 +81,7 @@ class QuorumTests(LogTestCase):
         self.lose_majority(survivor)
         self.cluster.run(600.0, step=0.2)
         self.assertIn(len(self.logged(f"node {survivor.node_id} has had no quorum")), range(3, 6))
+        # No node logs more than 30 lines.
         self.assertLess(len(self.lines), 3 * 30, "the two other nodes log as much")
         self.assertEqual([line for line in self.lines if not line.startswith("debug") and "candidate" in line], [])
 

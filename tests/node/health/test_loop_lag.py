@@ -29,15 +29,16 @@ class ProbeTests(SynchronousTestCase):
 
     def test_probe_records_no_stalls_if_timers_fire_on_time(self) -> None:
         self.clock.pump([0.25] * 8)
-        self.assertEqual(self.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
+        self.assertEqual(self.metrics(), LoopStatus(interval=0.5, longest=0.0, longest_recent=0.0, stalls=0))
 
     def test_lag_probe_keeps_longest_delay_and_counts_delays_above_50_ms(self) -> None:
+        # The probe's interval is 0.5 s, so the delays are 0.03, 0.25, 1 and 0.06 s. Floats hold these numbers exactly.
         for seconds in (0.53125, 0.75, 1.5, 0.5625):
             self.clock.advance(seconds)
-        self.assertEqual(self.metrics(), LoopStatus(0.5, 1.0, 1.0, 3))
+        self.assertEqual(self.metrics(), LoopStatus(interval=0.5, longest=1.0, longest_recent=1.0, stalls=3))
 
     def test_longest_recent_delay_covers_only_the_last_minute(self) -> None:
-        self.clock.advance(2.5)
+        self.clock.advance(2.5)  # 2 s more than the interval
         self.clock.advance(0.625)
         self.clock.pump([0.5] * 100)
         self.assertEqual(self.metrics().longest_recent, 2.0)
@@ -52,16 +53,20 @@ class ProbeTests(SynchronousTestCase):
         probe = LoopProbe(slow, None, 0.5)
         probe.start()
         self.clock.pump([0.5] * 4)
-        self.assertEqual(probe.metrics(), LoopStatus(0.5, 0.0, 0.0, 0))
+        self.assertEqual(probe.metrics(), LoopStatus(interval=0.5, longest=0.0, longest_recent=0.0, stalls=0))
 
     def test_probe_measures_cpu_time_of_loop_thread_between_checks(self) -> None:
+        # The processor time at the start and at each check: the checks find 0.25, 0.5 and 0.03 s of work.
         spent = iter([7.0, 7.25, 7.75, 7.78125])
         probe = LoopProbe(self.clock, lambda: next(spent), 0.5)
         self.clock.advance(3.0)
         probe.start()
         for seconds in (0.5, 10.0, 0.5):
             self.clock.advance(seconds)
-        self.assertEqual(probe.metrics(), LoopStatus(0.5, 9.5, 9.5, 1, 0.5, 2))
+        self.assertEqual(
+            probe.metrics(),
+            LoopStatus(interval=0.5, longest=9.5, longest_recent=9.5, stalls=1, longest_work=0.5, own_stalls=2),
+        )
 
     def idle_then(self, *checks: tuple[float, float]) -> tuple[LoopProbe, list[float]]:
         """Probe a loop that starts idle, and return the probe and its interval before each check."""
@@ -89,6 +94,7 @@ class ProbeTests(SynchronousTestCase):
         assert found is not None
         self.assertEqual((found.stalls, found.own_stalls), (0, 0))
         self.assertAlmostEqual(found.longest_work, 0.02)
+        # Of this work, 0.2 s lie beyond the idle interval of 0.25 s. The usual interval of 0.02 s is added.
         probe, _ = self.idle_then((0.5, 0.45))
         found = probe.metrics()
         assert found is not None
@@ -109,7 +115,7 @@ class ProbeTests(SynchronousTestCase):
         cluster.clock.advance(0.25)
         loop: Any = leader.metrics().loop
         self.assertEqual(loop.interval, 0.01)
-        self.assertGreaterEqual(loop.longest, 0.24)
+        self.assertGreaterEqual(loop.longest, 0.25 - loop.interval)
         self.assertEqual(loop.stalls, 1)
         self.assertIsNone(NodeCluster(self).bootstrap(1).metrics().loop)
 
@@ -130,7 +136,7 @@ class ReactorTests(TestCase):
         clock.callLater(0, clock.callLater, 0, turned.callback, None)
         await turned
         loop: Any = probe.metrics()
-        self.assertGreaterEqual(loop.longest, 0.07)
+        self.assertGreaterEqual(loop.longest, 0.07)  # the 0.08 s, less the interval
         self.assertGreaterEqual(loop.stalls, 1)
         # On a busy machine the thread may get less CPU time, but never none.
         self.assertGreater(loop.longest_work, 0.0)

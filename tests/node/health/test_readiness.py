@@ -124,8 +124,9 @@ class ReadinessTests(NodeTestCase):
             [type(message)] if what == "request" else []
         )
         self.cluster.run(20.0)
-        self.assertLessEqual(sent[ReadIndexRequest], 2 * 21)
-        self.assertLessEqual(sent[HeartbeatRequest], 2 * 5 * 21)
+        followers, seconds, heartbeats_per_second = 2, 20 + 1, 5
+        self.assertLessEqual(sent[ReadIndexRequest], followers * seconds)
+        self.assertLessEqual(sent[HeartbeatRequest], followers * heartbeats_per_second * seconds)
 
     @pytest.mark.slow
     def test_rolling_restart_that_waits_for_readiness_keeps_quorum(self) -> None:
@@ -153,6 +154,7 @@ class ReadinessTests(NodeTestCase):
         for node_id in (1, 2, 3):
             cluster.result(cluster.nodes[node_id].shutdown())
             cluster.dead.append(cluster.nodes.pop(node_id))
+            # That makes 400 writes, some of which may meet an election.
             self.assertGreater(load(8.0), 300, "the two remaining nodes are a quorum")
             node = cluster.make(node_id)
             for _ in range(100):

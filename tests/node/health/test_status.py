@@ -32,7 +32,7 @@ class StatusTests(NodeTestCase):
         self.leader.repeat("counting", lambda: "the file is empty", 0.1)
         self.cluster.run(0.2)
         reply = parts(self.leader).status.reply(StatusRequest(1 << 62))
-        self.assertLess(len(reply.status), 1000)
+        self.assertLess(len(reply.status), 1000)  # a packet has room for about 1,400 bytes
 
     def test_status_with_unknown_fields_is_accepted(self) -> None:
         """A member that runs a later version may send additional fields."""

@@ -320,7 +320,7 @@ class EnvelopeTests(NodeTestCase):
         )
 
     def deliver(self, node: ConsensusNode | None = None, request: Any = None, **changes: Any) -> Any:
-        request = request or HeartbeatRequest(1_000_000, 0, 1)
+        request = request or HeartbeatRequest(term=1_000_000, commit=0, round=1)
         return (node or self.node).raft_service.handle(dataclasses.replace(self.envelope, **changes), request)
 
     def refused(self, kind: type[Exception], **changes: Any) -> Any:
@@ -332,7 +332,7 @@ class EnvelopeTests(NodeTestCase):
     def test_node_adopts_much_higher_term_and_reports_the_jump_in_its_metrics(self) -> None:
         """The term is legal, but too high for elections to explain it (H-15)."""
         term = self.node.metrics().term + 2_000_000
-        self.deliver(request=HeartbeatRequest(term, 0, 1))
+        self.deliver(request=HeartbeatRequest(term, commit=0, round=1))
         self.cluster.run(0.1)
         metrics = self.node.metrics()
         self.assertEqual((metrics.term, metrics.term_jumps), (term, 1))
@@ -354,7 +354,9 @@ class EnvelopeTests(NodeTestCase):
 
     def test_unknown_sender_from_same_cluster_is_accepted(self) -> None:
         """The sender may be a new member that the receiver has not learned of yet."""
-        reply = self.deliver(sender_id=77, sender_incarnation=bytes(16), request=HeartbeatRequest(0, 0, 1))
+        reply = self.deliver(
+            sender_id=77, sender_incarnation=bytes(16), request=HeartbeatRequest(term=0, commit=0, round=1)
+        )
         self.assertIsInstance(self.cluster.result(reply), HeartbeatReply)
 
     def test_request_from_removed_member_is_refused(self) -> None:
@@ -369,8 +371,8 @@ class EnvelopeTests(NodeTestCase):
 
     def test_out_of_range_term_is_refused(self) -> None:
         """The request has no effect, and the node keeps running (H-15, A-24)."""
-        self.refused(InvalidMessage, request=HeartbeatRequest(1 << 62, 0, 1))
-        self.refused(InvalidMessage, request=VoteRequest(-1, LogId(0, 0), 1))
+        self.refused(InvalidMessage, request=HeartbeatRequest(1 << 62, commit=0, round=1))
+        self.refused(InvalidMessage, request=VoteRequest(-1, LogId(0, 0), campaign=1))
         self.cluster.result(self.leader.propose(["set", "a", 1]))
 
     def test_stopped_node_refuses_requests(self) -> None:
@@ -381,12 +383,12 @@ class EnvelopeTests(NodeTestCase):
     def test_blank_node_adopts_cluster_only_from_leader_that_knows_its_incarnation(self) -> None:
         blank = self.cluster.make(4)
         there: dict[str, Any] = {"target_id": 4, "target_incarnation": bytes.fromhex(blank.metrics().incarnation)}
-        vote = VoteRequest(5, LogId(5, 5), 1)
+        vote = VoteRequest(term=5, last=LogId(5, 5), campaign=1)
         self.failureResultOf(self.deliver(blank, vote, **there), ClusterMismatch)
         self.failureResultOf(self.deliver(blank, **{**there, "target_incarnation": bytes(16)}), IncarnationMismatch)
         self.failureResultOf(self.deliver(blank, **there, cluster_id=b""), InvalidMessage)
         self.assertEqual((blank.cluster_id, blank.metrics().term), (b"", 0))
-        both = [self.deliver(blank, HeartbeatRequest(5, 0, n), **there) for n in (1, 2)]
+        both = [self.deliver(blank, HeartbeatRequest(term=5, commit=0, round=n), **there) for n in (1, 2)]
         for each in both:
             self.assertIsInstance(self.cluster.result(each), HeartbeatReply)
         self.assertEqual(blank.cluster_id, self.envelope.cluster_id)

@@ -10,6 +10,7 @@ import pytest
 from twisted.internet.defer import Deferred
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, log_lines
+from zlayer_consensus._util.node_ids import GENERATION
 from zlayer_consensus.errors import BootstrapMismatch, MembershipRefused, NodeRemoved
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
@@ -55,7 +56,7 @@ class RemovedMemberTests(LostDataTestCase):
             self.assertEqual(self.cluster.error(self.leader.add_voter(victim, address)).reason, "tombstoned")
             self.cluster.result(self.leader.add_voter(name, address))
             self.cluster.result(waiting)
-            node_id += 1000
+            node_id += GENERATION
             self.assertEqual((node.node_id, self.leader.voter_ids), (node_id, {*self.ids, node_id} - {victim}))
 
     def test_it_does_not_complain_about_former_members_while_it_catches_up(self) -> None:
@@ -84,7 +85,7 @@ class RemovedMemberTests(LostDataTestCase):
         self.remove_and_restart_empty(victim, victim)
         for _ in range(2):
             self.cluster.result(self.leader.add_learner(f"node-{victim}", self.cluster.address(victim), blocking=False))
-        self.assertEqual(self.leader.learner_ids, {victim + 1000})
+        self.assertEqual(self.leader.learner_ids, {victim + GENERATION})
 
     def test_old_data_directory_is_refused_also_after_the_name_was_added_again(self) -> None:
         victim = self.follower.node_id
@@ -131,7 +132,7 @@ class LostDataTests(LostDataTestCase):
         self.cluster.result(other.replace_member(victim))
         self.cluster.result(self.waiting)
         self.cluster.until(lambda: node.node_id in self.leader.voter_ids and not self.leader.serving.membership.joint)
-        self.assertEqual(node.node_id, victim + 1000)
+        self.assertEqual(node.node_id, victim + GENERATION)
         membership = self.leader.serving.membership
         self.assertEqual((membership.tombstones, len(membership.voters)), ({victim}, 3))
         self.assertEqual(membership.members[node.node_id].name, f"node-{victim}")
@@ -154,8 +155,8 @@ class LostDataTests(LostDataTestCase):
         self.assertIn("runs at another address now, name that, too", error.detail)
         self.cluster.result(self.leader.replace_member(victim, "new:7000"))
         self.cluster.result(waiting)
-        self.cluster.until(lambda: victim + 1000 in self.leader.voter_ids and victim not in self.leader.voter_ids)
-        self.assertEqual(self.leader.serving.membership.members[victim + 1000].peer_address, "new:7000")
+        self.cluster.until(lambda: victim + GENERATION in self.leader.voter_ids and victim not in self.leader.voter_ids)
+        self.assertEqual(self.leader.serving.membership.members[victim + GENERATION].peer_address, "new:7000")
 
     def test_member_running_with_its_data_is_not_replaced(self) -> None:
         """``replace_member`` refuses to put a second machine in the place of a member that still runs with its data."""
@@ -199,9 +200,9 @@ class LostDataTests(LostDataTestCase):
         self.cluster.run(5.0)
         self.cluster.result(self.leader.replace_member(victim))
         self.cluster.result(self.waiting)
-        intruder = self.cluster.make(victim + 1000, log=MemLogStore(victim + 1000))
+        intruder = self.cluster.make(victim + GENERATION, log=MemLogStore(victim + GENERATION))
         error = self.cluster.error(intruder.join([self.leader.peer_address]), BootstrapMismatch)
-        self.assertIn(f"the id {victim + 1000} belongs to node-{victim}", error.detail)
+        self.assertIn(f"the id {victim + GENERATION} belongs to node-{victim}", error.detail)
 
 
 class ReplaceLostTestCase(LostDataTestCase):
@@ -232,20 +233,20 @@ class ReplaceLostTests(ReplaceLostTestCase):
             node = self.restart_empty(victim)
             self.bootstrap(node)
             if generation == 1:
-                self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
+                self.cluster.until(lambda: victim + GENERATION in self.leader.serving.membership.members)
                 self.assertEqual(node.node_id, victim)
         self.cluster.until(lambda: self.settled(*rest, victim + 2000), 60.0)
-        self.assertEqual(self.leader.serving.membership.tombstones, {victim, victim + 1000})
+        self.assertEqual(self.leader.serving.membership.tombstones, {victim, victim + GENERATION})
 
     def test_replacement_member_becomes_voter_although_it_restarts_before_learning_its_id(self) -> None:
         """The restarted node finds itself in the membership by the incarnation of its data directory."""
         victim = self.follower.node_id
         rest = set(self.ids) - {victim}
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
+        self.cluster.until(lambda: victim + GENERATION in self.leader.serving.membership.members)
         self.cluster.crash(victim)
         self.bootstrap(self.cluster.make(victim))
-        self.cluster.until(lambda: self.settled(*rest, victim + 1000))
+        self.cluster.until(lambda: self.settled(*rest, victim + GENERATION))
 
     def test_node_with_old_data_directory_stops_after_member_was_replaced(self) -> None:
         """The replacement removed the old id, so a node that returns with the old data stops with ``NodeRemoved``."""
@@ -253,7 +254,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         log = self.cluster.logs[victim]
         self.bootstrap(self.restart_empty(victim))
         rest = set(self.ids) - {victim}
-        self.cluster.until(lambda: self.settled(*rest, victim + 1000))
+        self.cluster.until(lambda: self.settled(*rest, victim + GENERATION))
         self.cluster.crash(victim)
         back = self.cluster.make(victim, log=log.reopened())
         self.assertIsInstance(self.cluster.result(back.when_stopped()), NodeRemoved)
@@ -266,7 +267,7 @@ class ReplaceLostTests(ReplaceLostTestCase):
         joining = self.restart_empty(6).join([self.leader.peer_address])
         self.cluster.result(joining)
         self.assertFalse([line for line in lines if "waits to be added" in line])
-        self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({1006}, set(self.ids)))
+        self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({6 + GENERATION}, set(self.ids)))
 
     def assert_not_replaced(self, victim: int, reason: str) -> None:
         """Check that the member stays, and that the leader logs and returns the reason."""
@@ -325,10 +326,11 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         def done() -> bool:
             membership = self.leader.serving.membership
             seen.append((len(membership.auto_promote), len(membership.voters)))
-            return self.settled(*rest, one + 1000, two + 1000)
+            return self.settled(*rest, one + GENERATION, two + GENERATION)
 
         self.cluster.until(done)
-        self.assertEqual((max(seen)[0], min(each[1] for each in seen)), (1, 4))
+        most_awaiting_promotion, fewest_voters = max(seen)[0], min(each[1] for each in seen)
+        self.assertEqual((most_awaiting_promotion, fewest_voters), (1, len(self.ids) - 1))
         for each in waiting:
             self.cluster.result(each)
 
@@ -338,19 +340,19 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         one, two = sorted(node.node_id for node in self.cluster.followers())[:2]
         rest = set(self.ids) - {one, two}
         self.bootstrap(self.restart_empty(one))
-        self.cluster.until(lambda: self.settled(*rest, two, one + 1000), 60.0)
+        self.cluster.until(lambda: self.settled(*rest, two, one + GENERATION), 60.0)
         self.cluster.result(self.waiting)
         self.bootstrap(self.restart_empty(two))
-        self.cluster.until(lambda: self.settled(*rest, one + 1000, two + 1000), 60.0)
+        self.cluster.until(lambda: self.settled(*rest, one + GENERATION, two + GENERATION), 60.0)
         self.cluster.result(self.waiting)
 
     def test_crashed_replacement_does_not_block_next_replacement(self) -> None:
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         self.bootstrap(self.restart_empty(one))
-        self.cluster.until(lambda: one + 1000 in self.leader.serving.membership.members)
+        self.cluster.until(lambda: one + GENERATION in self.leader.serving.membership.members)
         self.cluster.crash(one)
         self.bootstrap(self.restart_empty(two))
-        self.cluster.until(lambda: two + 1000 in self.leader.voter_ids, 20.0)
+        self.cluster.until(lambda: two + GENERATION in self.leader.voter_ids, 20.0)
 
     @pytest.mark.slow
     def test_nothing_is_replaced_if_majority_lost_its_data(self) -> None:
@@ -360,16 +362,16 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
             self.bootstrap(self.restart_empty(victim))
         self.cluster.run(10.0)
         self.assertEqual(self.leader.voter_ids, set(self.ids))
-        self.assertEqual([n.metrics().leads for n in self.cluster.nodes.values()], [False] * 5)
+        self.assertEqual([n.metrics().leads for n in self.cluster.nodes.values()], [False] * len(self.ids))
         self.assertEqual({self.cluster.nodes[victim].metrics().last.index for victim in victims}, {0})
 
     def test_next_leader_completes_interrupted_replacement(self) -> None:
         victim = self.follower.node_id
         self.bootstrap(self.restart_empty(victim))
-        self.cluster.until(lambda: victim + 1000 in self.leader.serving.membership.members)
+        self.cluster.until(lambda: victim + GENERATION in self.leader.serving.membership.members)
         self.cluster.isolate(self.leader)
         old = self.leader
         self.cluster.until(lambda: any(n.is_leader for n in self.cluster.nodes.values() if n is not old))
         self.cluster.network.heal()
         rest = set(self.ids) - {victim}
-        self.cluster.until(lambda: not old.is_leader and self.settled(*rest, victim + 1000))
+        self.cluster.until(lambda: not old.is_leader and self.settled(*rest, victim + GENERATION))

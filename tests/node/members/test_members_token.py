@@ -74,7 +74,7 @@ class MembersTokenTests(TestCase):
         def pretend(_envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
             requests.append(request)
             if isinstance(request, HeartbeatRequest):
-                return succeed(HeartbeatReply(status.term, request.round, status.last.index, 0, full=True))
+                return succeed(HeartbeatReply(status.term, request.round, status.last.index, commit=0, full=True))
             if isinstance(request, SnapshotChunk):
                 return succeed(SnapshotChunkReply(status.term, "busy"))
             return fail(Overloaded("requests", 0))

@@ -31,7 +31,7 @@ class MembershipTests(NodeTestCase):
 
     def test_new_learner_gets_all_data_but_no_vote(self) -> None:
         """The blank node adopts the cluster on first contact, because the leader knows its incarnation."""
-        self.fill()
+        self.fill(50)
         node = self.blank()
         membership = self.cluster.result(self.leader.add_learner(4, node.peer_address, "client4:8000"))
         self.assertIsInstance(membership, MembershipStatus)
@@ -248,20 +248,31 @@ class MembershipTests(NodeTestCase):
         )
         for number, (name, payload) in enumerate(cases):
             with self.subTest(name=name, payload=payload):
-                request = OperateRequest(self.leader.metrics().term, 0, number, name, payload, 1000)
+                request = OperateRequest(
+                    self.leader.metrics().term,
+                    oldest=0,
+                    number=number,
+                    operation=name,
+                    arguments=payload,
+                    timeout_ms=1000,
+                )
                 self.cluster.error(self.leader.raft_service.handle(envelope, request), InvalidMessage)
         last = self.leader.metrics().last
         wrong = (
-            ForwardedProposal(b"\xff", 1, 0, 0, 1000, False),
-            ForwardedProposal(b"\x01", 2, 0, 0, 1000, False),
-            ForwardedProposal(b"\x01", 1, 1, 0, 1000, False),
-            ForwardedProposal(b"\x01", 1, 1 << 63, 1, 1000, False),
-            ForwardedProposal(b"\x01", 1, 0, 0, 0, False),
+            ForwardedProposal(b"\xff", kind=1, session=0, sequence=0, timeout_ms=1000, frees=False),
+            ForwardedProposal(b"\x01", kind=2, session=0, sequence=0, timeout_ms=1000, frees=False),
+            ForwardedProposal(b"\x01", kind=1, session=1, sequence=0, timeout_ms=1000, frees=False),
+            ForwardedProposal(b"\x01", kind=1, session=1 << 63, sequence=1, timeout_ms=1000, frees=False),
+            ForwardedProposal(b"\x01", kind=1, session=0, sequence=0, timeout_ms=0, frees=False),
         )
         reply: Any = self.cluster.result(
-            self.leader.raft_service.handle(envelope, ProposeRequest(self.leader.metrics().term, 9, 9, wrong))
+            self.leader.raft_service.handle(
+                envelope, ProposeRequest(self.leader.metrics().term, oldest=9, number=9, proposals=wrong)
+            )
         )
-        self.assertEqual([each.error for each in reply.outcomes], ["conversion"] + ["invalid_message"] * 4)
+        self.assertEqual(
+            [each.error for each in reply.outcomes], ["conversion"] + ["invalid_message"] * (len(wrong) - 1)
+        )
         self.assertEqual(self.leader.metrics().last, last)
 
 

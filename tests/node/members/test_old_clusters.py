@@ -64,7 +64,7 @@ class OldClusterTests(SynchronousTestCase):
         self.cluster.power_failure(2)
         node = self.cluster.make(2)
         self.cluster.result(adding)
-        self.assertEqual(self.cluster.result(node.propose(["add", "n", 1])), 21)
+        self.assertEqual(self.cluster.result(node.propose(["add", "n", 1])), 20 + 1)
 
     def test_blank_node_replays_the_old_configurations_of_a_cluster_whose_level_has_risen(self) -> None:
         leader, node = self.raise_level(), self.cluster.make(2)

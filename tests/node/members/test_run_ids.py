@@ -183,7 +183,9 @@ class RunIdTests(NodeTestCase):
     def message(self, **changes: Any) -> Any:
         """Deliver a heartbeat from the follower to the leader, with these changes to the envelope."""
         envelope = envelope_from(self.cluster.nodes[self.victim], self.leader)
-        return self.leader.raft_service.handle(replace(envelope, **changes), HeartbeatRequest(1, 0, 1))
+        return self.leader.raft_service.handle(
+            replace(envelope, **changes), HeartbeatRequest(term=1, commit=0, round=1)
+        )
 
     def test_certificate_of_one_member_cannot_be_used_for_another(self) -> None:
         """A known sender must use its own certificate. A sender that is not known yet may use any member's (A-02)."""
@@ -228,7 +230,7 @@ class RunIdTests(NodeTestCase):
             non_member = {"sender_id": 100 + n, "sender_incarnation": n.to_bytes(16, "big")}
             self.failureResultOf(self.message(**non_member, target_run_id=later), DirectoryOutdated)
             _ = self.message(**non_member, sender_run_id=RunId(9, b"y" * 8)).addErrback(lambda _: None)
-        self.assertLess(len(parts(self.leader).run_ids.newest), 20)
+        self.assertLess(len(parts(self.leader).run_ids.newest), 20)  # of the 1,000 senders
         self.assert_works(*self.cluster.nodes.values())
 
     def test_member_stops_when_a_peer_knows_a_newer_run_id_for_it(self) -> None:

@@ -43,9 +43,10 @@ class OwnAddressTests(SynchronousTestCase):
         self.assertIn("node 1 cannot reach itself at node1:7000, its advertised address", line)
         self.assertIn("the connection was refused", line)
         self.assertIn("IPv4 or IPv6", line)
+        # The pause between the checks grows from a second to a minute, and ten minutes have passed.
         self.assertTrue(5 <= len(self.checks) <= 16, self.checks)
         self.cluster.network.attach(node.peer_address, node)
-        self.cluster.run(61.0, step=0.1)
+        self.cluster.run(61.0, step=0.1)  # longer than the longest pause
         self.assertEqual(self.lines[1:], ["node 1 reaches itself at node1:7000 now"])
         calls = len(self.checks)
         self.cluster.run(200.0, step=0.1)

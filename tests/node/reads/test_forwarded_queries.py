@@ -12,7 +12,7 @@ from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.classes import spend
-from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
+from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.simulated_nodes.node_cluster import envelope_from, parts, problems_of
 from tests.kits.storage.executor import HeldExecutor
@@ -23,6 +23,11 @@ from zlayer_consensus.node import ConversionStep
 from zlayer_consensus.node._members._peers import Peers
 from zlayer_consensus.node._reads import _forwarded_queries
 from zlayer_consensus.node._reads._forwarded_queries import ForwardedQueries
+
+MIGRATED = BALANCE + 5
+"""The balance after ``migrate``."""
+FIRST_WINDOW, LARGEST_WINDOW = 8, 64
+"""How many queries may be under way: at first or over HTTP, and once many small ones have had replies."""
 
 
 class OtherEcho:
@@ -55,7 +60,7 @@ class Faults:
 
 class FieldsTests(DeployTestCase):
     def migrate(self, *traits: Any) -> zc.ConsensusNode:
-        """Let node 2 run a migration, and return an old member, which has raised the balance to 15."""
+        """Let node 2 run a migration, and return an old member, which has raised the balance to ``MIGRATED``."""
         self.deploy(2, "cents", *traits)
         self.propose(Account.deposit(5), self.nodes[3])
         return self.nodes[3]
@@ -78,18 +83,18 @@ class FieldsTests(DeployTestCase):
     def test_live_queries_follow_the_leading_release_promptly(self) -> None:
         followers = [self.watch(self.nodes[3], Account.balance(heirs)) for heirs in range(1, 41)]
         self.migrate()
-        for call in (Account.pad(0), Account.deposit(985)):
+        for call in (Account.pad(0), Account.deposit(1000 - MIGRATED)):
             self.cluster.run(0.5)
             self.propose(call)
-        self.cluster.until(lambda: all(each.results[-1] >= 25 for each in followers), 0.5)
-        self.assertEqual(followers[0].results, [10, 15, 1000])
+        self.cluster.until(lambda: all(each.results[-1] >= 1000 // len(followers) for each in followers), 0.5)
+        self.assertEqual(followers[0].results, [BALANCE, MIGRATED, 1000])
 
     def test_live_result_waits_until_its_member_has_applied_as_much_so_that_the_next_one_is_no_older(self) -> None:
         old = self.migrate()
         follower = self.watch(old, Account.balance())
         self.cluster.run(0.5)
         let_through = self.hold_changes(old.machine)
-        for before in (15, 17):
+        for before in (MIGRATED, MIGRATED + 2):
             for _ in range(2):
                 self.propose(Account.deposit(1))
                 self.cluster.run(0.5)
@@ -115,7 +120,7 @@ class FieldsTests(DeployTestCase):
         queries = [self.nodes[each].query(Account.balance()) for each in (1, 3)]
         self.cluster.error(self.nodes[3].query(Account.balance(), timeout=1), DeadlineExceeded)
         self.deploy(2)
-        self.assertEqual(self.cluster.result(gatherResults(queries)), [10, 10])
+        self.assertEqual(self.cluster.result(gatherResults(queries)), [BALANCE, BALANCE])
 
     def test_query_goes_to_the_next_leader_if_the_first_never_replies(self) -> None:
         old = self.migrate()
@@ -124,7 +129,7 @@ class FieldsTests(DeployTestCase):
         query = old.query(Account.balance())
         self.cluster.run(1)
         self.cluster.result(self.nodes[2].transfer_leadership(1))
-        self.assertEqual(self.cluster.result(query, 1), 15)
+        self.assertEqual(self.cluster.result(query, 1), MIGRATED)
 
     def test_leader_answers_only_when_it_has_applied_as_much_as_the_sender(self) -> None:
         old = self.migrate()
@@ -134,7 +139,7 @@ class FieldsTests(DeployTestCase):
         query = old.query(Account.balance())
         self.cluster.run(0.5)
         let_through(9)
-        self.assertEqual(self.cluster.result(query), 16)
+        self.assertEqual(self.cluster.result(query), MIGRATED + 1)
 
     def test_query_is_forwarded_while_the_migrated_data_is_visible_and_its_record_is_not(self) -> None:
         old, recorded = self.nodes[3], Deferred[None]()
@@ -148,9 +153,9 @@ class FieldsTests(DeployTestCase):
 
     def test_failed_release_lets_the_leading_one_answer(self) -> None:
         failed = self.deploy_a_bug(2)
-        self.assertEqual(self.query(Account.balance(), failed), 10)
-        self.assertEqual(self.cluster.result(failed.wait_until(Account.balance())), 10)
-        self.assertEqual(self.cluster.result(self.client_query(failed, {"balance": {}})), 10)
+        self.assertEqual(self.query(Account.balance(), failed), BALANCE)
+        self.assertEqual(self.cluster.result(failed.wait_until(Account.balance())), BALANCE)
+        self.assertEqual(self.cluster.result(self.client_query(failed, {"balance": {}})), BALANCE)
 
     def test_query_that_waits_for_the_leading_release_ends_with_its_node(self) -> None:
         old = self.migrate()
@@ -190,16 +195,16 @@ class WindowTests(TrafficTestCase):
     def test_many_small_queries_are_under_way_at_once_but_only_few_large_ones_that_follow(self) -> None:
         for _ in range(2):
             self.burst(300, 1)
-            self.assertEqual(self.most_open, 64)
+            self.assertEqual(self.most_open, LARGEST_WINDOW)
             self.burst(20, 4_000_000)
-            self.assertEqual(self.most_open, 8)
-        self.assertEqual(self.requests[QueryRequest], 640)
+            self.assertEqual(self.most_open, FIRST_WINDOW)
+        self.assertEqual(self.requests[QueryRequest], 2 * (300 + 20))
 
     def test_results_that_wait_to_be_decoded_hold_further_queries_back(self) -> None:
         _ = self.old.serving.convert(lambda: spend(1), 1, 5, ConversionStep(is_query=True))
         queries = [self.old.query(Account.echo(b"x", 4_000_000)).addCallback(len) for _ in range(12)]
         self.cluster.run(0.5)
-        self.assertEqual(self.requests[QueryRequest], 8)
+        self.assertEqual(self.requests[QueryRequest], FIRST_WINDOW)
         self.cluster.result(gatherResults(queries))
 
     def test_queries_are_sent_again_two_at_a_time_after_their_connection_was_closed(self) -> None:
@@ -233,7 +238,7 @@ class WindowTests(TrafficTestCase):
             self.cluster.run(0.2)
             self.cluster.result(self.nodes[source].transfer_leadership(target))
             self.cluster.until(lambda: self.old.metrics().leader_id == self.cluster.leader().node_id)
-            self.assertEqual(self.cluster.result(self.old.query(Account.balance(), timeout=1)), 10)
+            self.assertEqual(self.cluster.result(self.old.query(Account.balance(), timeout=1)), BALANCE)
         self.assertEqual(self.failures(slow), 3)
 
     def test_slow_query_that_is_sent_again_holds_no_other_back(self) -> None:
@@ -243,12 +248,12 @@ class WindowTests(TrafficTestCase):
         [sent] = parts(self.old).queries._sent.values()
         quick = self.old.query(Account.balance(), timeout=1)
         sent.rpc.cancel()
-        self.assertEqual((self.cluster.result(quick), self.failures([slow])), (10, 1))
+        self.assertEqual((self.cluster.result(quick), self.failures([slow])), (BALANCE, 1))
 
     def test_only_few_queries_are_under_way_if_each_takes_a_connection(self) -> None:
         self.patch(Peers, "transport", lambda *_: "http")
         self.burst(100, 1)
-        self.assertEqual(self.most_open, 8)
+        self.assertEqual(self.most_open, FIRST_WINDOW)
 
     def test_result_or_refusal_above_the_limit_fails_once(self) -> None:
         for query, what in ((Account.echo(b"x", 40_000_000), "result"), (Faults.refuse(40_000_000), "refusal")):
@@ -280,7 +285,7 @@ class SenderTests(TrafficTestCase):
         queries = [self.old.query(Account.balance(), timeout=2) for _ in range(20)]
         self.cluster.run(1.5)
         let_through(9)
-        self.assertEqual(self.cluster.result(gatherResults(queries)), [11] * 20)
+        self.assertEqual(self.cluster.result(gatherResults(queries)), [BALANCE + 1] * 20)
 
     def test_only_an_overload_or_a_timeout_at_the_leader_ends_a_query(self) -> None:
         processor = parts(self.leader).processor
@@ -301,7 +306,7 @@ class SenderTests(TrafficTestCase):
         self.addCleanup(Follower(self.old.watch(Account.balance())).cancel)
         for _ in range(20):
             self.propose(Account.deposit(1), self.leader)
-        self.assertLess(self.requests[QueryRequest], 9)
+        self.assertLess(self.requests[QueryRequest], 9)  # without the limit, there would be one for each command
 
 
 class LeaderTests(TrafficTestCase):
@@ -353,8 +358,8 @@ class AbandonedQueryTests(TrafficTestCase):
             *abandoned, wanted = self.crawl(1, 2, 3, 4)
             self.cancel(abandoned)
             self.assertEqual(self.open, 1)
-            self.assertEqual(self.cluster.result(wanted, 8), 4)
-        self.assertEqual((self.requests[QueryRequest], self.requests[AbandonRequest]), (8, 2))
+            self.assertEqual(self.cluster.result(wanted, seconds=8), 4)  # crawl returns its argument
+        self.assertEqual((self.requests[QueryRequest], self.requests[AbandonRequest]), (2 * 4, 2))
 
     def test_query_ends_although_another_caller_or_member_still_waits_for_an_equal_one(self) -> None:
         abandoned, wanted = self.crawl(1, 1)
@@ -382,7 +387,7 @@ class SoftDeletion:
 class AdditiveChangeTests(DeployTestCase):
     def test_old_member_answers_with_its_own_code(self) -> None:
         self.deploy(2, SoftDeletion)
-        self.assertEqual([self.query(Account.balance(), self.nodes[each]) for each in (1, 2)], [10, 0])
+        self.assertEqual([self.query(Account.balance(), self.nodes[each]) for each in (1, 2)], [BALANCE, 0])
 
 
 class FloodTests(DeployTestCase):
@@ -391,7 +396,7 @@ class FloodTests(DeployTestCase):
         queries = [self.nodes[3].query(Account.balance(), timeout=2) for _ in range(300)]
         outcomes = [getattr(self.cluster.outcome(each), "type", None) for each in queries]
         self.assertEqual(set(outcomes), {None, Overloaded})
-        self.assertGreater(outcomes.count(None), 99)
+        self.assertGreater(outcomes.count(None), 99)  # half of what the leader can run in 2 s
         self.assertIn("wait for the leading release", problems_of(self.nodes[3], "too_many_queries")[""])
 
 
@@ -417,7 +422,7 @@ class DatabaseTests(FieldsTests):
         self.cluster.settle()
         thread.release_all()
         old.machine._jobs._query_threads.clear()
-        self.assertEqual((self.cluster.result(query), old.metrics().problems), (10, ()))
+        self.assertEqual((self.cluster.result(query), old.metrics().problems), (BALANCE, ()))
 
     def test_operator_can_read_while_the_leading_release_is_away(self) -> None:
         old = self.migrate()

@@ -61,12 +61,13 @@ class WaitingTests(ClassTestCase):
     def test_equal_queries_share_an_evaluation_and_each_caller_gets_its_own_copy(self) -> None:
         waits = [self.follower.wait_until(Queue.matching(prefix)) for prefix in ["a"] * 100 + ["b"]]
         self.cluster.run(1)
-        self.assertEqual((self.evaluations(), self.follower.metrics().waiting_queries), (2, 101))
+        self.assertEqual((self.evaluations(), self.follower.metrics().waiting_queries), (2, len(waits)))
         self.propose(Queue.put(["a1"]))
         results = [self.cluster.result(each) for each in waits[:100]]
         self.assertEqual((results, len(set(map(id, results)))), ([["a1"]] * 100, 100))
         self.cluster.run(1)
         self.assertNoResult(waits[100])
+        # Each of the two different queries has been evaluated once more.
         self.assertEqual((self.evaluations(), self.follower.metrics().waiting_queries), (4, 1))
         waits[100].cancel()
         self.failureResultOf(waits[100], CancelledError)
@@ -121,6 +122,7 @@ class WaitingTests(ClassTestCase):
         started = self.cluster.clock.seconds()
         while self.cluster.clock.seconds() < started + 5:
             self.propose(Queue.put([f"at {self.cluster.clock.seconds()}"]))
+        # A tenth of 5 s is enough for 50 evaluations. The 40 before were two for each query.
         self.assertIn(self.evaluations() - 40, range(40, 53))
         self.propose(Queue.put([str(number) for number in range(20)]))
         for each in waits:
@@ -223,6 +225,7 @@ class TestLiveQueries:
     def test_write_wakes_only_the_query_that_has_read_it(self, rooms: Any) -> None:
         with Cluster(rooms, size=1) as cluster:
             followers = [Follower(cluster.node().watch(rooms.text(room))) for room in range(50)]
+            # The counts are those of the live queries, their evaluations, and the evaluations that changed nothing.
             assert self.counts(cluster) == (50, 50, 0)
             cluster.propose(rooms.say(99, "elsewhere"))
             assert self.counts(cluster) == (50, 50, 0)
@@ -237,7 +240,7 @@ class TestLiveQueries:
         with Cluster(rooms, size=1) as cluster:
             assert next(cluster.watch(rooms.text(1))) == ""
             parts: Any = cluster.node()._running()
-            cluster.advance(11)
+            cluster.advance(11)  # a query that nobody waits for is dropped within 10 s
             assert (parts.live._queries, parts.live._readers, parts.applied.machine._written) == ({}, {}, None)
             cluster.propose(rooms.say(1, "unseen"))
             assert next(cluster.watch(rooms.text(1))) == "unseen"
@@ -251,7 +254,8 @@ class TestLiveQueries:
             while clock.seconds() < end:
                 cluster.propose(rooms.say(1, last := str(clock.seconds())))
                 cluster.advance(0.02)
-            assert self.counts(cluster)[1] in range(8, 14)
+            _, evaluations, _ = self.counts(cluster)
+            assert evaluations in range(8, 14)  # a tenth of 2 s is enough for 10
             assert follower.results[-1] == last
 
     def test_first_results_of_slow_queries_take_a_tenth_of_the_time_until_the_writes_end(self, rooms: Any) -> None:
@@ -268,7 +272,7 @@ class TestLiveQueries:
             while clock.seconds() < start + 3:
                 cluster.propose(rooms.say(1, str(clock.seconds())))
                 cluster.advance(0.05)
-            assert sum(each > start + 1 for each in times) in range(8, 14)
+            assert sum(each > start + 1 for each in times) in range(8, 14)  # a tenth of 2 s is enough for 10
             cluster.advance(5)
             assert all(each.results for each in followers)
 

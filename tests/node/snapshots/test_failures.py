@@ -14,6 +14,7 @@ from zlayer_consensus.errors import SnapshotFailed, StorageFailed
 from zlayer_consensus.storage import MemStateMachine
 
 EVERY = 50
+"""The number of entries after which a snapshot is due."""
 
 
 def keep(state: dict[str, Any], command: Any, context: Any) -> Any:

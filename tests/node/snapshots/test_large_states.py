@@ -20,6 +20,8 @@ from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.storage import MemStateMachine
 
 LARGE, SEGMENT = 400_000, 16 << 10
+KEPT = 5
+"""The setting ``max_in_snapshot_log_to_keep``."""
 
 
 class KeptLogTests(SynchronousTestCase):
@@ -28,7 +30,7 @@ class KeptLogTests(SynchronousTestCase):
     cluster: Any
 
     def start(self, size: int = LARGE, ids: tuple[int, ...] = (1,), **settings: Any) -> None:
-        settings = {"max_in_snapshot_log_to_keep": 5, "_large_snapshot_bytes": LARGE, **settings}
+        settings = {"max_in_snapshot_log_to_keep": KEPT, "_large_snapshot_bytes": LARGE, **settings}
         self.cluster = DiskCluster(self, digest_interval=0, **settings)
         self.cluster.log_settings["reactor"] = None
         self.node = self.cluster.bootstrap(*ids)
@@ -60,11 +62,11 @@ class KeptLogTests(SynchronousTestCase):
 
     def test_log_keeps_no_more_than_snapshot_bytes_since_last(self) -> None:
         self.start(snapshot_bytes_since_last=45_000)
-        self.assertIn(self.write_and_save(150), range(18, 30))
+        self.assertIn(self.write_and_save(150), range(18, 30))  # 45,000 bytes are 22 writes
 
     def test_small_snapshot_keeps_only_the_configured_entries(self) -> None:
         self.start(LARGE // 2)
-        self.assertEqual(self.write_and_save(50), 5)
+        self.assertEqual(self.write_and_save(50), KEPT)
 
     def test_setting_of_0_keeps_nothing(self) -> None:
         self.start(max_in_snapshot_log_to_keep=0)
@@ -93,9 +95,9 @@ class KeptLogTests(SynchronousTestCase):
         self.assertIn(kept[2], range(49, 75))
 
     def test_store_that_reports_no_segments_keeps_only_the_configured_entries(self) -> None:
-        self.cluster = NodeCluster(self, _large_snapshot_bytes=0, max_in_snapshot_log_to_keep=5)
+        self.cluster = NodeCluster(self, _large_snapshot_bytes=0, max_in_snapshot_log_to_keep=KEPT)
         self.node = self.cluster.bootstrap(1)
-        self.assertEqual(self.write_and_save(50), 5)
+        self.assertEqual(self.write_and_save(50), KEPT)
 
     def test_disk_that_runs_short_reclaims_the_log_without_becoming_full(self) -> None:
         self.start(low_space_bytes=200_000)
@@ -105,9 +107,9 @@ class KeptLogTests(SynchronousTestCase):
         disk.capacity = 100 * LARGE
         self.cluster.run(2.0)
         disk.capacity = disk.used() + self.node.metrics().needed_bytes - 2 * SEGMENT
-        self.cluster.run(1.1)
+        self.cluster.run(1.1)  # the node measures its disk once a second
         status = self.node.metrics()
-        self.assertEqual((status.last.index - status.purged, status.full), (5, False))
+        self.assertEqual((status.last.index - status.purged, status.full), (KEPT, False))
 
 
 @dataclass
@@ -236,11 +238,11 @@ class DiskWarningTests(ClassTestCase):
         return database_class({"table": f"CREATE TABLE t AS SELECT zeroblob({LARGE})"}, Scripted)
 
     def test_node_warns_before_a_snapshot_of_its_database_would_fill_the_disk(self) -> None:
-        node = self.start_with(self.database(), 2.1)
+        node = self.start_with(self.database(), 2.1)  # it warns below 2.25
         self.assertIn("a snapshot of its database needs", problems_of(node, "disk_low")[""])
 
     def test_node_does_not_warn_while_a_snapshot_uses_the_space_that_it_had(self) -> None:
-        node = self.start_with(self.database(), 2.4)
+        node = self.start_with(self.database(), 2.4)  # it warns below 2.25
         self.patch(node.machine, "snapshot", lambda _version: iter([Deferred()]))
         self.cluster.result(node.check_writes())
         _ = node.snapshot().addErrback(lambda _: None)

@@ -62,6 +62,7 @@ class SnapshotPolicyTests(SynchronousTestCase):
 
     def test_snapshot_of_large_state_waits_until_log_is_half_as_large_as_last_snapshot(self) -> None:
         self.start(LARGE)
+        # Half of LARGE is reached after about 50 of these commands.
         self.assertEqual([self.snapshots_during(45, 1000), self.snapshots_during(6, 1000)], [0, 1])
 
     def test_snapshot_of_large_state_waits_until_replay_would_take_as_long_as_a_snapshot(self) -> None:

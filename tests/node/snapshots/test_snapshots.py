@@ -51,13 +51,13 @@ class SnapshotTests(NodeTestCase):
             self.cluster.result(propose_all(leader, requests))
 
     def test_snapshots_are_taken_by_policy_and_the_log_is_purged(self) -> None:
-        self.fill()
+        self.fill(300)
         self.cluster.settle()
         for node in self.cluster.nodes.values():
             metrics = node.metrics()
             assert metrics.snapshot is not None
-            self.assertGreaterEqual(metrics.snapshot.index, 200)
-            self.assertEqual(metrics.purged, metrics.snapshot.index - 10)
+            self.assertGreaterEqual(metrics.snapshot.index, 300 - self.settings["snapshot_logs_since_last"])
+            self.assertEqual(metrics.purged, metrics.snapshot.index - self.settings["max_in_snapshot_log_to_keep"])
 
     def test_snapshot_is_taken_when_log_reaches_byte_limit(self) -> None:
         cluster = NodeCluster(self, snapshot_bytes_since_last=5000)
@@ -448,7 +448,7 @@ class ReceiverTests(NodeTestCase):
                 self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
         chunk = self.chunk(manifest=self.manifest, digest=bytes(32))
         self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
-        chunk = self.chunk(manifest=self.manifest, last=LogId(self.leader.metrics().term, 999))
+        chunk = self.chunk(manifest=self.manifest, last=LogId(self.leader.metrics().term, 999))  # not its index
         self.cluster.error(self.node.raft_service.handle(self.envelope, chunk), InvalidMessage)
 
     def test_chunk_with_old_term_or_known_position_is_ignored(self) -> None:

@@ -15,8 +15,8 @@ from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.status import LogPosition
 
 IDS = (1, 2, 3)
-PART = 2000
-CHUNK = 300
+PART, CHUNK = 2000, 300
+"""The bytes in a file of a snapshot, and in a message."""
 WINDOW = 8
 """The most chunks in flight."""
 VALUE = "x" * 200
@@ -212,6 +212,7 @@ class PipelineTests(TransferCase):
 
     def test_snapshot_chunks_are_pipelined_on_high_latency_link(self) -> None:
         seconds = self.transfer((0.08, 0.08))
+        # With one chunk at a time, each would take two delays. This is ten times as fast.
         self.assertLess(seconds, len(self.sent) * 0.08 / 5)
         self.assertLessEqual(self.most, WINDOW * CHUNK)
 
@@ -230,7 +231,7 @@ class PipelineTests(TransferCase):
         """An older receiver drops chunks that arrive early, so continuing to send them would waste bandwidth."""
         self.patch(parts(self.cluster.nodes[self.behind]).snapshot_receiver, "_is_early", lambda _chunk: False)
         self.transfer((0.001, 0.1))
-        self.assertIn(self.repeated(), range(1, 16))
+        self.assertIn(self.repeated(), range(1, 2 * WINDOW))
 
     def test_receiver_holds_at_most_16_out_of_order_chunks_and_only_for_a_limited_time(self) -> None:
         self.cluster.network.heal()
@@ -243,7 +244,7 @@ class PipelineTests(TransferCase):
         replies: list[SnapshotChunkReply] = []
         for _ in range(20):
             _ = receiver.chunk(self.lead_id, chunk).addCallback(replies.append)
-        self.assertEqual(len(replies), 4)
+        self.assertEqual(len(replies), 20 - 16)  # those that are not held get a reply at once
         self.cluster.until(lambda: len(replies) == 20, self.leader._node.config.bulk_timeout * 0.6)
         self.assertEqual({each.status for each in replies}, {"continue"})
         waiting = receiver.chunk(self.lead_id, chunk)

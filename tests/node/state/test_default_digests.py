@@ -22,6 +22,9 @@ from zlayer_consensus.testing import Cluster
 
 from .._helpers import UpgradeTestCase
 
+COMPARISON = 2
+"""The entries of one comparison: the request for the digests, and the record of the digest that all have."""
+
 
 def digest_of(node: ConsensusNode) -> DigestStatus:
     digest = node.metrics().digest
@@ -40,7 +43,10 @@ class DigestCase(SynchronousTestCase):
         self.cluster.result(self.leader.propose(["set", "a", value]))
 
     def wait(self, seconds: float = 11.0) -> int:
-        """Advance the clock, and return how many entries were appended meanwhile."""
+        """Advance the clock, and return how many entries were appended meanwhile.
+
+        The default is just longer than ``digest_interval``, which is 10 s.
+        """
         before = self.leader.metrics().last.index
         self.cluster.run(seconds, step=0.05)
         return self.leader.metrics().last.index - before
@@ -56,7 +62,7 @@ class DigestEntryTests(DigestCase):
         self.start_cluster()
         self.assertEqual(self.wait(25), 0)
         self.write()
-        self.assertEqual(self.wait(45), 2)
+        self.assertEqual(self.wait(45), COMPARISON)
         self.assert_all_agree()
 
     def test_leader_change_and_session_registration_append_no_digest_entry(self) -> None:
@@ -85,10 +91,10 @@ class DigestEntryTests(DigestCase):
     def test_single_node_computes_digest_after_write_and_when_a_member_joins(self) -> None:
         self.start_cluster(1)
         self.write()
-        self.assertEqual(self.wait(25), 2)
+        self.assertEqual(self.wait(25), COMPARISON)
         self.cluster.result(self.leader.snapshot())
         self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).peer_address))
-        self.assertEqual(self.wait(25), 2)
+        self.assertEqual(self.wait(25), COMPARISON)
         self.assert_all_agree()
 
     def test_digest_interval_of_zero_appends_no_digest_entries(self) -> None:
@@ -108,7 +114,7 @@ class DigestEntryTests(DigestCase):
         node = self.cluster.make(node_id)
         self.cluster.until(lambda: node.machine.state == {"a": 2})
         self.assertEqual(len(node.machine.digests), 1)
-        self.assertEqual(self.wait(35), 2)
+        self.assertEqual(self.wait(35), COMPARISON)
         self.assert_all_agree()
 
     def test_snapshot_from_leader_replaces_wrong_state_and_clears_alarm(self) -> None:
@@ -124,7 +130,7 @@ class DigestEntryTests(DigestCase):
         self.cluster.result(self.leader.snapshot())
         self.cluster.result(self.leader.trigger("purge"))
         self.cluster.network.heal()
-        self.assertEqual(self.wait(35), 2)
+        self.assertEqual(self.wait(35), COMPARISON)
         self.assertEqual((digest_of(self.leader).alarm, digest_of(self.leader).alarms), ("", 1))
         self.assertEqual(digest_of(node).agreed, self.leader.metrics().last.index - 1)
 
@@ -197,6 +203,7 @@ class SlowDigestTests(DigestCase):
             self.wait(5)
         gaps = [second - first for first, second in pairwise(self.leader.machine.digests)]
         # The rest counts processor time. A hundred times the time on the clock would be 45 s.
+        # A hundred times the 0.3 s is 30 s, and the next request can take another interval of 10 s.
         self.assertTrue(gaps and all(30 < gap < 42 for gap in gaps), gaps)
 
     def test_member_that_catches_up_skips_old_digest_requests(self) -> None:
@@ -206,7 +213,7 @@ class SlowDigestTests(DigestCase):
         for value in range(10):
             self.write(value)
             self.wait(3)
-        self.assertGreaterEqual(len(self.leader.machine.digests), 8)
+        self.assertGreaterEqual(len(self.leader.machine.digests), 8)  # one for almost each write
         node.machine.seconds = 0.1
         self.cluster.network.heal()
         self.cluster.until(lambda: node.machine.state == {"a": 9})

@@ -63,6 +63,7 @@ def members(*voters: int, learners: Iterable[int] = (), outgoing: Iterable[int] 
 
 
 def report(*digests: tuple[int, bytes], kind: str = "k") -> DigestReply:
+    """Return a member's reply with these pairs of an index and the digest after that entry."""
     return DigestReply(kind, tuple(DigestAt(*each) for each in digests))
 
 
@@ -108,7 +109,7 @@ class DescribeDifferenceTests(SynchronousTestCase):
 
     def test_lagging_member_is_compared_with_older_digest_of_leader(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((128, b"b")), 3: report((64, b"x"))}
-        expected = "node 1 differs from node 3 after entry 64 (digests: 61 at node 1, 78 at node 3)"
+        expected = "node 1 differs from node 3 after entry 64 (digests: 61 at node 1, 78 at node 3)"  # a and x in hex
         self.assertEqual(describe_difference(1, reports), expected)
 
     def test_members_that_differ_from_each_other_are_not_described_as_one_side(self) -> None:
@@ -286,7 +287,7 @@ class ComparisonTests(DigestCase):
         self.cluster.network.default.loss = self.cluster.network.default.duplicate = 0.2
         for _ in range(5):
             self.work(40, self.cluster.leader())
-            self.cluster.run(11.0)
+            self.cluster.run(11.0)  # longer than digest_interval
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False] * 3)
         wrong = self.follower
         wrong.machine.total += 1

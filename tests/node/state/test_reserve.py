@@ -169,6 +169,6 @@ class NoFreeSpaceTests(SynchronousTestCase):
         waiting = leader.propose(["delete", "k1"], frees_space=True, retry=False)
         self.assertIsInstance(cluster.error(leader.propose(["set", "k1", "v"], retry=False)), OutOfSpace)
         self.assertLess(cluster.clock.seconds() - started, 1.0)
-        self.assertIsInstance(cluster.error(waiting, DeadlineExceeded, 60.0), DeadlineExceeded)
+        self.assertIsInstance(cluster.error(waiting, DeadlineExceeded, seconds=60.0), DeadlineExceeded)
         cluster.run(0.1)
         self.assertEqual(0, leader.metrics().pending_proposals)

@@ -21,6 +21,9 @@ from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, StorageCorrup
 from zlayer_consensus.network import DigestRequest
 from zlayer_consensus.storage import IRestoresInPlace, ISnapshotReader, IStopsIfDiverged, MemStateMachine
 
+KEYS = 300
+"""How many keys the leader's snapshot has."""
+
 
 @implementer(IStopsIfDiverged, IRestoresInPlace)
 class Replaceable(ChunkedMachine):
@@ -48,7 +51,7 @@ class RestoreInPlaceTests(NodeTestCase):
         self.cluster.settle()
         self.cluster.isolate(self.node)
         self.cluster.result(
-            propose_all(self.leader, [["set", str(number), "x" * 50] for number in range(300)], retry=False)
+            propose_all(self.leader, [["set", str(number), "x" * 50] for number in range(KEYS)], retry=False)
         )
         self.held: list[tuple[Any, Deferred[bytes | None]]] = []
         store = self.node._runtime.store
@@ -98,8 +101,8 @@ class RestoreInPlaceTests(NodeTestCase):
         for waiting in (stale, linearizable, index):
             self.assertNoResult(waiting)
         self.finish()
-        self.assertGreaterEqual(len(self.successResultOf(stale)), 300)
-        self.assertGreaterEqual(len(self.successResultOf(linearizable)), 300)
+        self.assertGreaterEqual(len(self.successResultOf(stale)), KEYS)
+        self.assertGreaterEqual(len(self.successResultOf(linearizable)), KEYS)
         self.assertEqual(self.successResultOf(index), known)
         self.cluster.settle()
         self.assertEqual(self.node.machine.state, self.leader.machine.state)

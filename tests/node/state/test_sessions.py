@@ -58,6 +58,7 @@ class SessionTableTests(SynchronousTestCase):
             self.command(2, 1, session)
             self.table = loaded(list(self.table.snapshot(1)))
         owners = {session: owner for session in range(20) if (owner := self.table.owner_of(session))}
+        # Session 2 is in use, and 19 is the newest.
         self.assertEqual(owners, {1: "victim", 2: "greedy", 19: "greedy"})
 
     def test_longest_idle_session_is_evicted_if_all_owners_have_equally_many_sessions(self) -> None:
@@ -76,11 +77,12 @@ class SessionTableTests(SynchronousTestCase):
         """Idle time is measured by the times in the log entries, and each use of a session resets it (H-83)."""
         self.register(7, 0)
         self.register(8, 0)
-        self.assertEqual(self.command(8, 1, 600), "new")
-        self.assertEqual(self.command(8, 2, 1001), "new")
-        self.assertIs(self.command(7, 1, 1001), SessionExpired)
-        self.assertEqual(self.command(8, 3, 2001), "new")
-        self.assertIs(self.command(8, 4, 3002), SessionExpired)
+        ttl = self.settings.ttl_ms
+        self.assertEqual(self.command(8, 1, time_ms=600), "new")
+        self.assertEqual(self.command(8, 2, time_ms=ttl + 1), "new")
+        self.assertIs(self.command(7, 1, time_ms=ttl + 1), SessionExpired)
+        self.assertEqual(self.command(8, 3, time_ms=2 * ttl + 1), "new")
+        self.assertIs(self.command(8, 4, time_ms=3 * ttl + 2), SessionExpired)
 
     def test_least_recently_used_session_is_evicted_first(self) -> None:
         """Every replica must evict the same session when the table is full (H-83)."""
@@ -96,9 +98,9 @@ class SessionTableTests(SynchronousTestCase):
         """A retried registration leaves a session that no client uses (H-86)."""
         self.register(7, 0)
         self.register(8, 0)
-        self.assertEqual([self.command(8, n, 500 * n) for n in range(1, 4)], ["new"] * 3)
+        self.assertEqual([self.command(8, n, time_ms=500 * n) for n in range(1, 4)], ["new"] * 3)
         self.assertEqual(len(self.table), 1)
-        self.assertIs(self.command(7, 1, 1500), SessionExpired)
+        self.assertIs(self.command(7, 1, time_ms=1500), SessionExpired)
 
     def test_sequence_numbers_within_window_may_arrive_in_any_order(self) -> None:
         """A client may have several commands in flight (H-84)."""
@@ -124,7 +126,7 @@ class SessionTableTests(SynchronousTestCase):
         self.register(7)
         for n in range(1, 7):
             self.command(7, n)
-        self.settings = SessionSettings(1000, 3, 100, 1 << 20)
+        self.settings = SessionSettings(ttl_ms=1000, max_sessions=3, window=100, reply_bytes=1 << 20)
         self.register(8)
         self.assertIs(self.command(7, 2), SessionSequenceStale)
         self.assertEqual(self.command(7, 7), "new")
@@ -138,7 +140,7 @@ class SessionTableTests(SynchronousTestCase):
 
     def test_largest_stored_replies_are_dropped_at_the_memory_limit(self) -> None:
         """The sessions, and the fact that each command was applied, are kept (H-84)."""
-        self.settings = SessionSettings(1000, 3, 100, reply_bytes=1000)
+        self.settings = SessionSettings(ttl_ms=1000, max_sessions=3, window=100, reply_bytes=1000)
         self.register(7)
         self.register(8)
         sizes = [(7, 1, 300), (8, 1, 500), (7, 2, 60), (8, 2, 400), (7, 3, 200), (8, 3, 2000), (7, 4, 64)]
@@ -160,7 +162,7 @@ class SessionTableTests(SynchronousTestCase):
     def test_all_replicas_drop_the_same_stored_replies(self) -> None:
         """Replicas must answer retries alike, even if some were loaded from a snapshot and sessions expire."""
         random = Random(5)
-        self.settings = SessionSettings(1000, 30, 5, reply_bytes=5000)
+        self.settings = SessionSettings(ttl_ms=1000, max_sessions=30, window=5, reply_bytes=5000)
         replicas, now, sessions, total = [self.table], 0, [1], 0
         self.register(1)
         for index in range(2, 3000):
@@ -181,6 +183,7 @@ class SessionTableTests(SynchronousTestCase):
                 chunks = [list(table.snapshot()) for table in replicas]
                 self.assertEqual(chunks, chunks[:1] * len(replicas))
                 total = max(total, len(b"".join(chunks[0])))
+        # Beside reply_bytes, each of 30 sessions may take 20 bytes, and 100 for each of the 5 slots of its window.
         self.assertLess(total, 5000 + 30 * (5 * 100 + 20))
 
     def test_snapshot_ignores_changes_made_while_it_is_written(self) -> None:
@@ -201,7 +204,7 @@ class SessionTableTests(SynchronousTestCase):
 
     def test_session_table_survives_a_snapshot_round_trip(self) -> None:
         """The snapshot keeps order of use, window positions and settings, in chunks of bounded size (H-82, H-84)."""
-        self.settings = SessionSettings(1000, 1000, 50, 2 << 20)
+        self.settings = SessionSettings(ttl_ms=1000, max_sessions=1000, window=50, reply_bytes=2 << 20)
         for session in range(1, 400):
             self.register(session, session)
         for n in range(1, 61):
@@ -212,6 +215,7 @@ class SessionTableTests(SynchronousTestCase):
         self.assertLess(max(map(len, chunks)), 100_000)
         copy = loaded(chunks)
         self.assertEqual(list(copy.snapshot()), chunks)
+        # The window has the last 50 of the 60 sequence numbers.
         self.assertIsInstance(copy.look_up(5, 10, 500, b"p"), SessionSequenceStale)
         self.assertEqual(copy.look_up(5, 11, 500, b"p"), bytes(20_000))
 
@@ -278,7 +282,7 @@ class SessionTests(NodeTestCase):
             self.assertEqual(self.cluster.error(waiting, SessionExpired).session, 999)
         self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=20))
         stale = self.cluster.error(self.follower.propose(["time"], session=session, sequence=2), SessionSequenceStale)
-        self.assertEqual(stale.oldest, 13)
+        self.assertEqual(stale.oldest, 20 - self.settings["_session_window"] + 1)
 
     def test_undecodable_stored_reply_fails_only_the_retry(self) -> None:
         """The response type may have changed since the reply was stored."""
@@ -314,7 +318,7 @@ class SessionTests(NodeTestCase):
         one = cluster.result(leader.propose(["add", "n", 1], session=session, sequence=41))
         cluster.settle()
         for node in cluster.nodes.values():
-            self.assertLess(sum(map(len, parts(node).applied.sessions.snapshot())), 110_000)
+            self.assertLess(sum(map(len, parts(node).applied.sessions.snapshot())), 110_000)  # the limit, and 10 %
             waiting = node.propose(["add", "large", ""], session=session, sequence=1)
             self.assertIn("no longer keeps it", str(cluster.error(waiting, ResultUnavailable)))
             self.assertEqual(cluster.result(node.propose(["add", "n", 1], session=session, sequence=41)), one)
@@ -329,7 +333,7 @@ class SessionTests(NodeTestCase):
             self.cluster.wall_error = error
             self.cluster.result(leader.propose(["set", "a", 1]))
             self.cluster.wall_error = 0.0
-            self.cluster.run(35.0, step=0.05)
+            self.cluster.run(35.0, step=0.05)  # more than half of session_ttl_ms
             self.cluster.result(leader.propose(["set", "a", 2], session=used, sequence=1))
             self.cluster.run(35.0, step=0.05)
             self.cluster.error(leader.propose(["set", "a", 3], session=idle, sequence=1), SessionExpired)
@@ -353,7 +357,7 @@ class SessionTests(NodeTestCase):
         again = [
             self.cluster.error(self.leader.propose(["add", "n", 1], session=session, sequence=1), SessionSequenceStale)
         ]
-        self.cluster.run(61.0, step=0.05)
+        self.cluster.run(61.0, step=0.05)  # longer than session_ttl_ms
         for node in (self.leader, self.follower):
             again.append(self.cluster.error(node.propose(["add", "n", 1], session=session, sequence=1), SessionExpired))
         for error in again:

@@ -212,7 +212,7 @@ class ShutdownTests(PlainStateCase):
         leader = self.start_cluster(1)
         leader.machine.seconds = 1000.0
         _ = leader.snapshot().addErrback(lambda _: None)
-        self.assertLess(self.stop(), 6)
+        self.assertLess(self.stop(), 6)  # it gives up after 5 s
         self.assertEqual(len(parts(leader).pauses._pauses), 1)  # that of the shutdown
 
     def test_shutdown_does_not_wait_for_an_earlier_snapshot_and_needs_no_capture(self) -> None:
@@ -255,6 +255,7 @@ class RestTests(PlainStateCase):
         self.write_for(25)
         first, second = (after - before for before, after in pairwise(leader.machine.snapshots))
         # With its rests, a snapshot takes 0.7 s, and twenty times that would be 14 s.
+        # Twenty times its processor time of 0.5 s is 10 s, which follow those 0.7 s.
         self.assertEqual((round(first), round(second)), (11, 11))
 
     def test_rest_does_not_delay_a_snapshot_at_the_log_byte_limit(self) -> None:

@@ -182,7 +182,7 @@ class RecordedDigestTests(DeployCase):
         )
         log = MemLogStore(1)
         self.cluster.result(log.open())
-        self.cluster.result(log.write(LogWrite(entries=entries, hard_state=HardState(1, 0, 0))))
+        self.cluster.result(log.write(LogWrite(entries=entries, hard_state=HardState(term=1, voted_for=0, commit=0))))
         found = [
             self.successResultOf(newest_recorded_digest(log, kind, after, 3000))
             for kind, after in [("a", 0), ("a", 14), ("a", 15), ("b", 0), ("c", 0)]

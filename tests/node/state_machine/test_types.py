@@ -22,6 +22,8 @@ from zlayer_consensus.errors import ResultUnavailable
 from zlayer_consensus.testing import Cluster
 
 T = TypeVar("T")
+ROUTES = 3 * 4 + 1
+"""How many ways :func:`routes` yields: four at each node, and a client."""
 
 
 class Stage(Enum):
@@ -96,7 +98,7 @@ def cluster() -> Iterator[Cluster[Any, Any, Any]]:
 
 
 def test_result_has_the_type_of_its_command_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
-    assert [propose(Deploy(7)) for propose in routes(cluster)] == [Receipt(7)] * 13
+    assert [propose(Deploy(7)) for propose in routes(cluster)] == [Receipt(7)] * ROUTES
 
 
 def test_type_checkers_know_the_result_of_a_command() -> None:
@@ -182,7 +184,7 @@ def test_members_and_clients_with_and_without_the_type_work_together_at_one_vers
 def test_bytes_are_a_result_beside_another_response() -> None:
     kind = echo(bytes)
     with Cluster(application(kind, int)) as cluster:
-        assert [propose(kind(b"\x01")) for propose in routes(cluster)] == [b"\x01"] * 13
+        assert [propose(kind(b"\x01")) for propose in routes(cluster)] == [b"\x01"] * ROUTES
 
 
 @dataclass(frozen=True)

@@ -94,7 +94,7 @@ class UpgradeTests(UpgradeTestCase):
         for node_id in (1, 2, 3):
             self.cluster.result(self.propose(node_id, "multiply", 2))
         self.cluster.settle()
-        self.assertEqual(self.cluster.states(), [32] * 3)
+        self.assertEqual(self.cluster.states(), [4 * 2 * 2 * 2] * 3)
 
     def test_command_is_refused_as_too_new_if_command_version_returns_none(self) -> None:
         node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
@@ -202,7 +202,8 @@ class DeclaredTypesTests(UpgradeTestCase):
             self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3])), [2 * count + 2, 1])
             self.assertIn("request.cost", str(self.cluster.error(self.take(new, 5), CommandTooNew)))
         self.upgrade_all(second)
-        self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3], 5)), [9, 2])
+        # The result is the count, which was 4, and the cluster's version.
+        self.assertEqual(self.cluster.result(self.take(self.cluster.nodes[3], 5)), [4 + 5, 2])
 
     def test_upgraded_member_can_be_downgraded_after_taking_snapshot(self) -> None:
         self.start_cluster(limiter(1))
@@ -423,7 +424,7 @@ class GuardTests(UpgradeTestCase):
         result, nodes = self.cluster.result, self.cluster.nodes
         self.replace(1, new["limiter"])
         allowed = [result(nodes[node_id].propose(names["Take"]("a"))) for node_id, names in [(1, new), (2, old)] * 6]
-        self.assertEqual(allowed, [True] * 10 + [False] * 2)
+        self.assertEqual(allowed, [True] * 10 + [False] * 2)  # the example's limit is 10
         for command in (new["Take"]("a", cost=5), new["Reset"]("a")):
             self.cluster.error(nodes[1].propose(command), CommandTooNew)
         result(nodes[1].snapshot())

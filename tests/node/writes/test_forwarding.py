@@ -144,14 +144,14 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(spy.peak, 1)
         self.assertEqual(sum(spy.sizes), 3000)
         self.assertLessEqual(max(spy.sizes), MAX_FORWARDED)
-        self.assertLess(len(spy.sizes), 20)
+        self.assertLess(len(spy.sizes), 20, "the batches are small")
         self.assertTrue(self.leader.is_leader)
         self.assertEqual(node.metrics().pending_proposals, 0)
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
     def test_follower_batches_queued_proposals_with_the_next_proposal(self) -> None:
         """A caller often proposes again as soon as it has a result, and each extra batch is expensive."""
-        for waiting, sizes in ((3, [1, 4]), (40, [1, 41])):
+        for waiting, sizes in ((3, [1, 3 + 1]), (40, [1, 40 + 1])):
             spy = self.watch()
             self.propose_behind_another(self.follower, waiting)
             self.assertEqual(spy.sizes, sizes)
@@ -172,7 +172,7 @@ class ForwardingTests(NodeTestCase):
     def test_leader_batches_queued_proposals_with_the_next_proposal(self) -> None:
         sizes = self.appended()
         self.propose_behind_another(self.leader, 3)
-        self.assertEqual(sizes, [1, 4])
+        self.assertEqual(sizes, [1, 3 + 1])
 
     def test_callers_from_one_batch_that_propose_again_share_the_next_batch(self) -> None:
         """A node holds the next batch briefly, so that proposals that arrive slightly apart are not split up."""
@@ -299,9 +299,11 @@ class ForwardingTests(NodeTestCase):
     def test_leader_refuses_batch_forwarded_in_another_term(self) -> None:
         """Only by the term does a leader that has restarted know whether it may have executed a copy (J-42)."""
         envelope = envelope_from(self.follower, self.leader)
-        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),) * 2
+        proposals = (ForwardedProposal(b"\x01", kind=1, session=0, sequence=0, timeout_ms=1000, frees=False),) * 2
         for term in (self.leader.metrics().term - 1, self.leader.metrics().term + 1):
-            waiting = self.leader.raft_service.handle(envelope, ProposeRequest(term, 1, 1, proposals))
+            waiting = self.leader.raft_service.handle(
+                envelope, ProposeRequest(term, oldest=1, number=1, proposals=proposals)
+            )
             reply: Any = self.cluster.result(waiting)
             self.assertEqual([each.error for each in reply.outcomes], ["not_leader"] * 2)
 
@@ -328,13 +330,18 @@ class ForwardingTests(NodeTestCase):
         envelope, term = envelope_from(self.follower, self.leader), self.leader.metrics().term
 
         def send(envelope: Envelope, oldest: int, number: int, payload: bytes = b"\xff") -> str:
-            request = ProposeRequest(term, oldest, number, (ForwardedProposal(payload, 1, 0, 0, 1000, False),))
+            request = ProposeRequest(
+                term,
+                oldest,
+                number,
+                (ForwardedProposal(payload, kind=1, session=0, sequence=0, timeout_ms=1000, frees=False),),
+            )
             reply: Any = self.cluster.result(self.leader.raft_service.handle(envelope, request))
             return str(reply.outcomes[0].error)
 
         command = self.leader._types.encode_request(["add", "n", 1])
         self.assertEqual("", send(envelope, 1, 1, command))
-        for n in range(1030):
+        for n in range(1030):  # more than the 1,024 numbers that the leader keeps for a sender
             non_member = replace(envelope, sender_id=100 + n, sender_incarnation=n.to_bytes(16, "big"))
             self.assertEqual("not_leader", send(non_member, 1, 1, command))
             self.assertEqual("conversion", send(envelope, n + 2, n + 2))
@@ -348,11 +355,11 @@ class ForwardingTests(NodeTestCase):
         seen = DuplicateFilter(1, HardState())
         run_id = RunId(1, b"l" * 8)
         for number in range(2, 5000):
-            seen.take(2, run_id, ProposeRequest(1, 1, number, ()))
-            self.assertTrue(seen.known(2, run_id, ProposeRequest(1, 1, number, ())))
+            seen.take(2, run_id, ProposeRequest(term=1, oldest=1, number=number, proposals=()))
+            self.assertTrue(seen.known(2, run_id, ProposeRequest(term=1, oldest=1, number=number, proposals=())))
             self.assertLessEqual(len(seen._seen[2].above), 1024)
-        self.assertTrue(seen.known(2, run_id, ProposeRequest(1, 1, 1, ())))
-        self.assertFalse(seen.known(2, run_id, ProposeRequest(1, 1, 5000, ())))
+        self.assertTrue(seen.known(2, run_id, ProposeRequest(term=1, oldest=1, number=1, proposals=())))
+        self.assertFalse(seen.known(2, run_id, ProposeRequest(term=1, oldest=1, number=5000, proposals=())))
 
     def test_node_stopped_response_from_leader_is_an_unknown_outcome(self) -> None:
         """The leader may have accepted a duplicate of the request before it stopped (J-44)."""
@@ -393,10 +400,10 @@ class ForwardingTests(NodeTestCase):
         envelope = envelope_from(self.follower, old)
         self.cluster.crash(old.node_id)
         again = self.cluster.make(old.node_id)
-        proposals = (ForwardedProposal(b"\x01", 1, 0, 0, 1000, False),)
+        proposals = (ForwardedProposal(b"\x01", kind=1, session=0, sequence=0, timeout_ms=1000, frees=False),)
         for asked, error in ((term, "outcome_unknown"), (term + 1, "not_leader")):
             reply: Any = self.cluster.result(
-                again.raft_service.handle(envelope, ProposeRequest(asked, 1, 1, proposals))
+                again.raft_service.handle(envelope, ProposeRequest(asked, oldest=1, number=1, proposals=proposals))
             )
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
@@ -404,8 +411,10 @@ class ForwardingTests(NodeTestCase):
         """The first delivery executed the command, so a ``not_leader`` reply would wrongly deny that (J-42, J-44)."""
         old = self.leader
         envelope = envelope_from(self.follower, old)
-        proposal = ForwardedProposal(old._types.encode_request(["add", "n", 1]), 1, 0, 0, 1000, False)
-        request = ProposeRequest(old.metrics().term, 1, 1, (proposal,))
+        proposal = ForwardedProposal(
+            old._types.encode_request(["add", "n", 1]), kind=1, session=0, sequence=0, timeout_ms=1000, frees=False
+        )
+        request = ProposeRequest(old.metrics().term, oldest=1, number=1, proposals=(proposal,))
         self.cluster.result(old.raft_service.handle(envelope, request))
         self.assertEqual(old.machine.state, {"n": 1})
         self.cluster.result(old.transfer_leadership())
@@ -509,14 +518,22 @@ class ForwardingTests(NodeTestCase):
 
         self.patch(parts(self.leader).admin, "execute", stuck)
         term = self.follower.metrics().term
-        requests = [OperateRequest(term, 0, n, "remove_learner", b"\xa1gnode_id\x09", 1000) for n in range(66)]
-        waiting: list[Deferred[Any]] = [self.leader.raft_service.handle(envelope, each) for each in requests[:65]]
+        limit = 64
+        requests = [
+            OperateRequest(
+                term, oldest=0, number=n, operation="remove_learner", arguments=b"\xa1gnode_id\x09", timeout_ms=1000
+            )
+            for n in range(limit + 2)
+        ]
+        waiting: list[Deferred[Any]] = [
+            self.leader.raft_service.handle(envelope, each) for each in requests[: limit + 1]
+        ]
         self.failureResultOf(waiting[-1], Overloaded)
         for each in forever:
             each.callback(None)
         for each in waiting[:-1]:
             self.assertEqual(self.successResultOf(each).error, "")
-        again: Deferred[Any] = self.leader.raft_service.handle(envelope, requests[65])
+        again: Deferred[Any] = self.leader.raft_service.handle(envelope, requests[limit + 1])
         forever[-1].callback(None)
         self.assertEqual(self.successResultOf(again).error, "")
 
@@ -543,8 +560,15 @@ class PipelineTests(NodeTestCase):
 
     def send(self, number: int) -> Deferred[Any]:
         """Give the leader a batch that sets ``x`` to its number."""
-        proposal = ForwardedProposal(self.leader._types.encode_request(["set", "x", number]), 1, 0, 0, 9000, False)
-        request = ProposeRequest(self.leader.metrics().term, 1, number, (proposal,))
+        proposal = ForwardedProposal(
+            self.leader._types.encode_request(["set", "x", number]),
+            kind=1,
+            session=0,
+            sequence=0,
+            timeout_ms=9000,
+            frees=False,
+        )
+        request = ProposeRequest(self.leader.metrics().term, oldest=1, number=number, proposals=(proposal,))
         return self.leader.raft_service.handle(envelope_from(self.node, self.leader), request)
 
     def errors(self, *replies: Deferred[Any]) -> list[str]:
@@ -565,12 +589,12 @@ class PipelineTests(NodeTestCase):
     def test_ordered_calls_keep_their_order_in_reordered_batches(self) -> None:
         self.cluster.network.default.delay = (0.001, 0.15)
         self.assertEqual(outcomes(self.cluster, self.propose(100, retry=True)), [None, *range(99)])
-        self.assertGreater(self.spy.peak, 4)
+        self.assertGreater(self.spy.peak, 4, "several batches should have been in flight")
 
     def test_batches_are_held_back_if_leader_does_not_respond(self) -> None:
         self.spy.respond = lambda _: Deferred()
         waiting = self.propose(120)
-        self.assertEqual(self.spy.peak, 32)
+        self.assertEqual(self.spy.peak, self.node._node.config.inflight_forwards)
         _ = outcomes(self.cluster, waiting, 50)
 
     def test_no_batch_is_sent_while_a_large_one_is_in_flight(self) -> None:

@@ -223,7 +223,7 @@ class LeadershipProposeTests(LeaderWorkTestCase):
         self.leader.while_leader(work)
         self.cluster.result(self.leader.shutdown())
         self.cluster.until(lambda: len(times) == 1000, seconds=60)
-        self.assertLess(max(map(times.count, times)), 5)
+        self.assertLess(max(map(times.count, times)), 5, "the attempts did not yield to the reactor")
 
     def test_leadership_propose_delivers_refusal_in_later_reactor_turn(self) -> None:
         """An immediate failure would let work that retries in a loop block the reactor."""
@@ -244,11 +244,11 @@ class LeaderWorkFailureTests(LeaderWorkTestCase):
 
         self.leader.while_leader(faulty)
         self.cluster.until(lambda: bool(work.running))
-        self.assertGreaterEqual(attempts[2] - attempts[0], 2.0)
+        self.assertGreaterEqual(attempts[2] - attempts[0], 2.0)  # two pauses of a second
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         status, _ = self.cluster.result(self.follower.serving.ask_status(self.leader.node_id))
         self.assertIn("faulty as the leader: KeyError: 'defect'", status.problems[0].text)
-        self.cluster.run(61.0, step=0.1)
+        self.cluster.run(61.0, step=0.1)  # a failure is shown for a minute
         self.assertEqual(failing_tasks(self.leader), {})
 
     def test_domain_error_in_leader_work_is_reported_as_failure(self) -> None:

@@ -16,7 +16,7 @@ INVALID_TIMEOUTS: tuple[Any, ...] = (
     -float("inf"),
     0,
     -1.0,
-    86_401,
+    86_401,  # more than a day
     1e300,
     True,
     "5",
@@ -64,7 +64,7 @@ class ReadLimitTests(NodeTestCase):
             for number in range(5000)
         ]
         self.failureResultOf(reads.pop(), Overloaded)
-        read = self.leader.raft_service.handle(envelope, ReadIndexRequest(term, 1))
+        read = self.leader.raft_service.handle(envelope, ReadIndexRequest(term, context=1))
         self.assertIsInstance(self.cluster.result(read), ReadIndexReply)
         self.cluster.result(reads[0])
         for refused in reads:

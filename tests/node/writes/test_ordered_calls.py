@@ -116,7 +116,7 @@ class OrderTests(OrderTestCase):
             self.cluster.run(0.05)
         results = [each for burst in bursts for each in self.cluster.result(burst, 600)]
         self.assertEqual(results, list(range(1, 601)))
-        self.assertGreater(self.cluster.network.disturbed, 5)
+        self.assertGreater(self.cluster.network.disturbed, 5, "the network should have disturbed some messages")
         self.cluster.network.restore()
         self.assert_notes(range(600))
 
@@ -158,8 +158,10 @@ class OrderTests(OrderTestCase):
 
     def test_call_that_is_too_early_is_refused_with_the_code_that_its_sender_repeats(self) -> None:
         payload, session = self.leader._types.encode_request(Notes.note(1)), parts(self.follower).calls._session
-        early = ForwardedProposal(payload, 1, session, 9, 1000, False, previous=8)
-        request = ProposeRequest(self.leader.metrics().term, 99, 99, (early,))
+        early = ForwardedProposal(
+            payload, kind=1, session=session, sequence=9, timeout_ms=1000, frees=False, previous=8
+        )
+        request = ProposeRequest(self.leader.metrics().term, oldest=99, number=99, proposals=(early,))
         reply: Any = self.leader.raft_service.handle(envelope_from(self.follower, self.leader), request)
         self.assertEqual(self.cluster.result(reply).outcomes[0].error, "out_of_order")
 
@@ -215,11 +217,12 @@ class OrderTests(OrderTestCase):
         self.cluster.run(60)
         let_through(100)
         self.assertEqual(self.cluster.result(call), [1])
-        self.assertIn(len(sent), range(2, 6))
+        self.assertIn(len(sent), range(2, 6))  # with constant pauses, a minute would have many more
 
     def test_members_drop_the_replies_that_the_caller_has_received(self) -> None:
         self.cluster.result(self.call(range(2000)))
         self.cluster.settle()
+        # That is less than five bytes for each call, so most replies are gone.
         self.assertLess(sum(map(len, parts(self.other).applied.sessions.snapshot())), 10_000)
 
     def test_call_too_far_above_the_oldest_open_one_waits_at_its_caller(self) -> None:

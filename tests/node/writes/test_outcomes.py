@@ -137,7 +137,9 @@ class DeposedTests(NodeTestCase):
     def depose(self) -> None:
         """Have a follower ask for the leader's vote in a later term, as after a transfer."""
         node, metrics = self.follower, self.leader.metrics()
-        vote = VoteRequest(metrics.term + 1, LogId(metrics.last.term, metrics.last.index), 1, False, True)
+        vote = VoteRequest(
+            metrics.term + 1, LogId(metrics.last.term, metrics.last.index), campaign=1, pre_vote=False, transfer=True
+        )
         _ = self.leader.raft_service.handle(envelope_from(node, self.leader), vote).addErrback(lambda _: None)
         self.assertFalse(self.leader.is_leader)
 
@@ -167,6 +169,8 @@ class DeposedTests(NodeTestCase):
         envelope = envelope_from(self.leader, node)
         self.depose()
         new = self.cluster.leader()
-        reply: Any = self.cluster.result(node.raft_service.handle(envelope, HeartbeatRequest(metrics.term, 0, 1)))
+        reply: Any = self.cluster.result(
+            node.raft_service.handle(envelope, HeartbeatRequest(metrics.term, commit=0, round=1))
+        )
         self.assertGreater(reply.term, metrics.term)
         self.assertEqual(self.cluster.leader(), new)

@@ -60,7 +60,7 @@ class FloodTestCase(ClassTestCase):
         names = self.cluster.result(gatherResults(calls))
         outcomes = Counter(names)
         self.assertEqual(outcomes.keys(), {"ok", "Overloaded"}, outcomes)
-        self.assertGreater(outcomes["ok"], 3.5 * seconds)
+        self.assertGreater(outcomes["ok"], 3.5 * seconds)  # 70 % of what the leader can run
         self.assertEqual(self.propose(Mill.grind(0)), outcomes["ok"] + 1)
 
 
@@ -116,7 +116,7 @@ class FollowerTests(FloodTestCase):
                 _ = self.follower.propose(Mill.grind(random.choice((0, 0.03))), timeout=6).addBoth(results.append)
             self.cluster.run(0.1)
         self.cluster.until(lambda: len(results) == 200)
-        self.assertEqual(results, list(range(2, 202)))
+        self.assertEqual(results, list(range(2, 2 + 200)))  # a result counts the calls, including the one at the start
         quick, slow = (self.follower.propose(Mill.grind(each)) for each in (0.05, 2.5))
         self.cluster.result(quick, 1)
         self.cluster.result(slow)
@@ -163,7 +163,7 @@ class FollowerTests(FloodTestCase):
             self.cluster.run(0.6)
         self.cluster.result(gatherResults(calls))
         self.cluster.run(1)
-        self.assertLessEqual(self.leader.metrics().last.index - before, 12)  # two may be those of a digest
+        self.assertLessEqual(self.leader.metrics().last.index - before, len(calls) + 2)  # two may be those of a digest
 
     def test_commands_that_wait_at_the_leader_are_not_repeated_while_earlier_ones_get_results(self) -> None:
         self.assert_not_repeated_in_a_long_queue(Mill.grind(1.2))
@@ -212,7 +212,7 @@ class FollowerTests(FloodTestCase):
         self.propose(Mill.grind(0), self.follower)
         burst = [self.follower.propose(Mill.grind(0.2)) for _ in range(12)]
         self.cluster.result(burst[-3])
-        self.assertEqual(self.cluster.result(self.follower.propose(Mill.grind(0), timeout=1.5)), 14)
+        self.assertEqual(self.cluster.result(self.follower.propose(Mill.grind(0), timeout=1.5)), 1 + len(burst) + 1)
 
     def test_one_slow_command_gets_no_other_refused(self) -> None:
         slow = self.follower.propose(Mill.grind(2.5))

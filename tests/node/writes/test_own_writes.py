@@ -11,14 +11,17 @@ from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import DomainError
 from zlayer_consensus.testing._node_internals import NodeInternals
 
+ADDED = 7
+"""What ``waiting_write`` adds, and so its result."""
+
 
 class OwnWriteTests(NodeTestCase):
     def waiting_write(self, **options: Any) -> Deferred[Any]:
         """Return a write whose result has reached the follower, but whose entry is too large for the link."""
         self.cluster.network.link(self.leader.peer_address, self.follower.peer_address).max_bytes = 1400
-        write = self.follower.propose(["add", "n" * 2000, 7], retry=False, **options)
+        write = self.follower.propose(["add", "n" * 2000, ADDED], retry=False, **options)
         self.cluster.run(0.04, step=0.001)
-        self.assertEqual(list(self.leader.machine.state.values()), [7])
+        self.assertEqual(list(self.leader.machine.state.values()), [ADDED])
         self.assertNoResult(write)
         return write
 
@@ -32,7 +35,7 @@ class OwnWriteTests(NodeTestCase):
             started = cluster.clock.seconds()
             write = node.propose(["add", "n", 1]).addCallback(lambda _: node.machine.state.get("n"))
             self.assertEqual(cluster.result(write), number)
-            self.assertLess(cluster.clock.seconds() - started, 0.03)
+            self.assertLess(cluster.clock.seconds() - started, 0.03)  # far below a heartbeat interval
 
     def test_refused_command_is_applied_before_its_error_is_returned(self) -> None:
         node = self.follower
@@ -47,14 +50,14 @@ class OwnWriteTests(NodeTestCase):
         """A follower waits only briefly to apply a write that it forwarded, because the result is already known."""
         write = self.waiting_write()
         self.cluster.run(ConsensusConfig().heartbeat_interval)
-        self.assertEqual(self.successResultOf(write), 7)
+        self.assertEqual(self.successResultOf(write), ADDED)
         self.assertEqual((self.follower.machine.state, self.follower.metrics().pending_proposals), ({}, 0))
 
     def test_follower_lacking_the_entry_returns_result_at_deadline(self) -> None:
         """The write has succeeded on the leader, so the caller gets its result and not a timeout."""
         write = self.waiting_write(timeout=0.05)
         self.cluster.run(0.02)
-        self.assertEqual(self.successResultOf(write), 7)
+        self.assertEqual(self.successResultOf(write), ADDED)
         self.assertEqual(self.follower.metrics().failed_proposals, 0)
 
     def test_follower_lacking_the_entry_returns_result_when_it_stops(self) -> None:
@@ -62,4 +65,4 @@ class OwnWriteTests(NodeTestCase):
         write = self.waiting_write()
         NodeInternals(self.follower).abort()
         self.cluster.clock.advance(0)
-        self.assertEqual(self.successResultOf(write), 7)
+        self.assertEqual(self.successResultOf(write), ADDED)

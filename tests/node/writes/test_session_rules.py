@@ -55,12 +55,16 @@ class SameBatchTests(ClassTestCase):
 
     def register(self) -> int:
         settings = SessionSettings.of(zc.ConsensusConfig()).encode(is_ordered=True)
-        return self.execute([ForwardedProposal(settings, EntryKind.SESSION, 0, 0, 9000, False)])[0].index
+        return self.execute(
+            [ForwardedProposal(settings, EntryKind.SESSION, session=0, sequence=0, timeout_ms=9000, frees=False)]
+        )[0].index
 
     def call(self, session: int, sequence: int, ending: str = "result") -> ForwardedProposal:
         payload = self.cluster.application.types.encode_request(Till.take(ending))
         previous = None if session == self.windowed else 0
-        return ForwardedProposal(payload, EntryKind.COMMAND, session, sequence, 9000, False, previous)
+        return ForwardedProposal(
+            payload, EntryKind.COMMAND, session, sequence, timeout_ms=9000, frees=False, previous=previous
+        )
 
     def send(self, calls: Calls) -> Deferred[Outcomes]:
         leader, number = self.cluster.leader(), next(self.numbers)
@@ -144,7 +148,7 @@ class AppliedTests(SameBatchTests):
     def test_call_whose_reply_was_dropped_does_not_run_again(self) -> None:
         calls = self.each_ending()
         self.execute(calls)
-        drop = ForwardedProposal(b"", EntryKind.SESSION, self.ordered, 3, 9000, False)
+        drop = ForwardedProposal(b"", EntryKind.SESSION, self.ordered, sequence=3, timeout_ms=9000, frees=False)
         self.in_turn([drop, self.call(self.windowed, 100)], calls)
         self.assertEqual({each.error for each in self.execute(calls)}, {SessionSequenceStale.code})
         self.assertEqual(len(RUNS), len(calls) + 1)
@@ -154,7 +158,7 @@ class AppliedTests(SameBatchTests):
             NodeInternals(self.cluster.leader()).age(2000)  # more than half of the time after which it would expire
             self.execute([self.call(each, number, "refusal") for each in (self.ordered, self.windowed)])
             self.meanwhile()
-        self.assertEqual(len(RUNS), 4)
+        self.assertEqual(len(RUNS), 2 * 2)  # each call in both sessions
         self.assertEqual(parts(self.cluster.leader()).applied.sessions.owner_of(self.windowed), "anna")
 
 

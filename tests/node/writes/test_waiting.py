@@ -90,7 +90,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.run(4.9)
         self.assertNoResult(write)
         self.cluster.error(write, NotLeader, seconds=0.2)
-        self.cluster.run(1.1)
+        self.cluster.run(1.1)  # two of the longest election timeouts, 6 s, have now passed
         self.cluster.error(count(node, 1)[0], NotLeader, seconds=0.01)
 
     def test_shutdown_does_not_wait_for_a_leader(self) -> None:

@@ -46,7 +46,7 @@ class WritePathTests(NodeTestCase):
         self.cluster.settle()
         for node_id in self.cluster.nodes:
             self.assertEqual(50, self.done.count((node_id, "write")))
-        self.assertEqual(100, self.done.count((self.leader.node_id, "AppendRequest")))
+        self.assertEqual(50 * len(self.cluster.followers()), self.done.count((self.leader.node_id, "AppendRequest")))
 
     def test_commands_of_one_reactor_turn_are_batched(self) -> None:
         for waiting in [self.leader.propose(["add", "a", 1], retry=False) for _ in range(100)]:
@@ -114,11 +114,12 @@ class ResultTests(SynchronousTestCase):
         """If the results of 64 commands were given out together, that would take longer than an election timeout."""
         leader = self.start(1, 2, 3)
         term = leader.metrics().term
-        self.assertLess(self.longest_turn(leader, callers=128, seconds=0.05), 0.11)
+        self.assertLess(self.longest_turn(leader, callers=128, seconds=0.05), 0.11)  # two callbacks
         self.assertEqual({node.metrics().term for node in self.cluster.nodes.values()}, {term})
 
     def test_follower_yields_to_the_reactor_between_callers_who_work_on_their_results(self) -> None:
         self.start(1, 2, 3)
+        # A turn ends with the first callback after 10 ms.
         self.assertLess(self.longest_turn(self.cluster.followers()[0], callers=64, seconds=0.005), 0.02)
 
     def test_calls_with_and_without_retry_take_effect_and_end_in_the_order_in_which_they_were_made(self) -> None:
