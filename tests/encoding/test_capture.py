@@ -210,6 +210,25 @@ class ObstacleTests(SynchronousTestCase):
         self.assertEqual(self.obstacle(dict[key, int], {key(1): 1}), expected)
         self.assertEqual(self.obstacle(set[key], {key(1)}), expected)
 
+    def test_mutable_key_in_an_index_that_is_not_saved_is_an_obstacle(self) -> None:
+        """If the capture shared it, a later change would make the snapshot fail its comparison with the index."""
+        key: Any = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
+        index: Any
+        for index in (set, dict.fromkeys):
+            namespace = {"__post_init__": lambda self, index=index: setattr(self, "index", index(self.keys))}
+            kind = dataclasses.make_dataclass("Keys", [("keys", list[key])], namespace=namespace)
+            self.assertIn(".x.index: it has a key or a member that can be changed", self.obstacle(kind, kind([key(1)])))
+
+    def test_field_that_is_computed_when_it_is_read_is_an_obstacle(self) -> None:
+        """The code of the class would run on a copy, whose large containers can only be iterated."""
+        fields: Any = [("numbers", list[int]), ("first", int, dataclasses.field(init=False))]
+        cached: Any = dataclasses.make_dataclass("Cached", fields)
+        cached.first = cached_property(lambda self: self.numbers[0])
+        cached.first.__set_name__(cached, "first")
+        lazy = dataclasses.make_dataclass("Lazy", fields, namespace={"__getattr__": lambda self, _: self.numbers[0]})
+        for kind in (cached, lazy):
+            self.assertIn("has code that computes first", self.obstacle(kind, kind(list(range(MANY)))))
+
     def test_finalizer_is_an_obstacle_and_is_never_run_for_a_copy(self) -> None:
         finalized: list[int] = []
         namespace = {"__del__": lambda self: finalized.append(self.number)}

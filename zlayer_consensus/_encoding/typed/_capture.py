@@ -194,7 +194,8 @@ class Capture:
 
     def _at_once(self, part: _Part, depth: int, walk: Walk) -> _Column:
         values = _read(part, part.values)
-        if _is_constant(part.form) or (part.is_hashed and part.form is ANY):  # no plain value with a hash can change
+        # No plain value with a hash can change. An attribute that is not saved may hold instances, too.
+        if _is_constant(part.form) or (part.is_hashed and part.is_saved and part.form is ANY):
             return values
         if (kinds := set(map(type, values))) <= _SCALARS:
             return values
@@ -367,8 +368,12 @@ def _check_can_be_copied(form: Record, *others: str) -> None:
         found.append("__new__")
     for name in [*field_names(kind), *others] if base is object else others:
         stored = inspect.getattr_static(kind, name, None)
-        if inspect.isdatadescriptor(stored) and not inspect.ismemberdescriptor(stored):
+        if inspect.ismemberdescriptor(stored):
+            continue
+        if inspect.isdatadescriptor(stored):
             found.append(f"a descriptor for {name}")
+        elif name not in (*form.fields, *others) and (hasattr(stored, "__get__") or hasattr(kind, "__getattr__")):
+            found.append(f"code that computes {name}")  # a field with init=False, which the instance may not store
     if found:
         raise Problem(f"{type_name(kind)} has {found[0]}, so it cannot be copied; use a class without that")
 
