@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
@@ -25,6 +26,8 @@ class CommandCheckTests(NodeTestCase):
             raise QuotaExceeded(2, 1)
         if command[1] == "bug":
             raise KeyError("bug")
+        if command[1] == "cancelled":
+            raise asyncio.CancelledError
 
     def test_command_check_runs_once_for_write_that_waited_for_a_leader(self) -> None:
         """Each command is checked once, whether its node wins the election or forwards it to the winner."""
@@ -45,6 +48,14 @@ class CommandCheckTests(NodeTestCase):
             error = self.cluster.error(node.propose(["add", "bug", 1]), CommandRefused)
             self.assertEqual(error.message, "check_command has failed with KeyError: 'bug'")
         self.assertTrue(self.flushLoggedErrors(KeyError))
+
+    def test_cancelled_error_of_asyncio_refuses_only_its_command(self) -> None:
+        """That error is no ``Exception``."""
+        for node in (self.follower, self.leader):
+            refused, other = (node.propose(["add", key, 1], retry=False) for key in ("cancelled", "small"))
+            self.assertEqual(self.cluster.error(refused, CommandRefused).reason, "check_failed")
+            self.cluster.result(other)
+        self.flushLoggedErrors(asyncio.CancelledError)
 
 
 class QuotaTests(SynchronousTestCase):

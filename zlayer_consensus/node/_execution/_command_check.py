@@ -52,7 +52,7 @@ class CommandCheck(Part):
         try:
             if (returned := self._read_now(lambda state: check(state, command, quota))) is not None:
                 raise TypeError(f"check_command must return None or raise, but returned {returned!r}")
-        except Exception as error:  # a faulty check must neither let the command pass nor stop the node
+        except BaseException as error:  # a faulty check must neither let the command pass nor stop the node
             if self._applied.sessions.has_applied(session, sequence):
                 return
             if isinstance(error, QuotaExceeded):
