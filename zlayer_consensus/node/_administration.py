@@ -180,7 +180,8 @@ class Administration(MemberCalls):
         async def take(parts: Parts) -> LogPosition:
             check_timeout(timeout)
             await parts.snapshots.request()
-            return runtime.metrics().snapshot or LogPosition(0, 0)
+            newest = parts.store.newest()  # the core learns of it only after its present step
+            return LogPosition(0, 0) if newest is None else LogPosition(*newest.point.last)
 
         return wait_at_most(timeout, runtime.clock, "a snapshot", partial(runtime.task, take))
 

@@ -117,6 +117,12 @@ class CallsFromApplyTests(SynchronousTestCase):
             self.cluster.result(node.propose(ADD))
             self.assertEqual(self.cluster.result(self.calls[0]), {"n": 1, "copy": 1})
 
+    def test_snapshot_that_is_complete_within_a_callback_of_the_node_fires_with_its_own_position(self) -> None:
+        cluster = NodeCluster(self)
+        node = cluster.bootstrap(1, 2, 3)
+        index = cluster.result(node.propose_with_index(ADD)).index
+        self.assertEqual(cluster.result(node.read_state(len).addCallback(lambda _: node.snapshot())).index, index)
+
     def test_nothing_is_applied_while_the_machine_captures_its_snapshot(self) -> None:
         """An idle follower applies at its next input, and a call of the machine can be that input."""
 
