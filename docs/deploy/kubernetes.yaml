@@ -71,7 +71,7 @@ metadata: {name: zconsensus}
 spec:
   serviceName: members
   replicas: 3
-  minReadySeconds: 40 # longer than the probation, so that a bad release reaches only one pod
+  minReadySeconds: 40 # longer than the probation; rollout.sh watches each pod for this long, too
   podManagementPolicy: Parallel # all start at once; an update goes one by one only while the others are ready
   selector: {matchLabels: {app: zconsensus}}
   template:
@@ -114,10 +114,12 @@ spec:
           livenessProbe:
             httpGet: {path: /health, port: client, scheme: HTTPS}
             periodSeconds: 10
+            timeoutSeconds: 5 # a node with a large state can pause for longer than the default of 1 s
             failureThreshold: 6
           readinessProbe:
             httpGet: {path: /ready, port: client, scheme: HTTPS}
             periodSeconds: 2
+            timeoutSeconds: 5
           securityContext: *restricted
           volumeMounts:
             - {name: data, mountPath: /var/lib/zconsensus}
