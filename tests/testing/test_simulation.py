@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 from click.testing import CliRunner, Result
 from twisted.internet.defer import Deferred, fail, succeed
@@ -27,6 +28,7 @@ from zlayer_consensus.testing.simulation import Scenario, _run
 from zlayer_consensus.testing.simulation._base._time import ProcessClock
 from zlayer_consensus.testing.simulation._base._trace import Line
 from zlayer_consensus.testing.simulation._checks._checker import Violation
+from zlayer_consensus.testing.simulation._convergence import Convergence
 from zlayer_consensus.testing.simulation._plans._plan import CLASS_KINDS, KINDS, SEPARATE_KINDS, Plan
 from zlayer_consensus.testing.simulation._plans._plan_file import dump_plan, load_plan
 from zlayer_consensus.testing.simulation._plans._store import key_value_store
@@ -55,11 +57,22 @@ for seed in map(int, sys.argv[1:]):
 @pytest.mark.slow
 class SeedTests(SynchronousTestCase):
     def test_leader_may_step_down_for_replies_that_were_lost_just_before_the_convergence_phase(self) -> None:
-        lines: list[Line] = []
-        outcome = run_plan(Plan.draw(8860385), trace=lines.append)
-        self.assertEqual(outcome.verdict, "passed", outcome)
-        convergence_phase = "\n".join(map(str, lines)).partition("convergence for nodes")[2]
-        self.assertIn("a majority of the voters does not respond", convergence_phase, "the test needs another seed")
+        """The plan has two voters, idle clients, and so few heartbeats that two lost replies end a leader's term."""
+        drawn, converge, traces = Plan.draw(8860385), Convergence.converge, list[str]()
+        plan = drawn.evolve(knobs=attrs.evolve(drawn.knobs, duration=1.0, think_time=1000.0, reply_loss=0.0), faults=())
+
+        def lose_replies_first(convergence: Convergence) -> None:
+            convergence._network.default.reply_loss = 1.0
+            convergence._timeline.run(convergence._timeline.now + lossy_seconds)
+            converge(convergence)
+
+        self.patch(Convergence, "converge", lose_replies_first)
+        for lossy_seconds in [0.05 * step for step in range(4, 14)]:  # noqa: B007 - the function above reads it
+            lines: list[Line] = []
+            outcome = run_plan(plan, trace=lines.append)
+            self.assertFalse(outcome.failed, outcome)
+            traces.append("\n".join(map(str, lines)).partition("convergence for nodes")[2])
+        self.assertIn("a majority of the voters does not respond", "".join(traces))
 
     def test_sample_seeds_pass_and_cover_the_main_faults(self) -> None:
         """Seven short runs are a quick check of the simulator; ``make simulate`` runs many more."""
