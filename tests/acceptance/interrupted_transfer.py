@@ -23,7 +23,7 @@ from .snapshot_load import fill, settings, take_snapshot
 
 __all__ = ["RAFT", "InterruptedTransfer", "main"]
 
-RAFT = {**settings(), "max_in_snapshot_log_to_keep": 10, "_snapshot_chunk_bytes": 16 << 10}
+RAFT = {**settings(), "_snapshot_chunk_bytes": 16 << 10}
 _EARLIEST, _LATEST = 0.3, 0.7
 """The range of the fraction of a snapshot that has arrived when its transfer is interrupted."""
 _INSTALLED = "installed the leader's snapshot"

@@ -39,7 +39,8 @@ _TAKING_MIB = 4.0
 """The extra memory that a node may use while it takes a snapshot; one MiB is four chunks."""
 _TRANSFER_MIB = 8.0
 """The same while it sends or installs one, which needs about 4 MiB of buffers. 200 000 keys have 20 MB of values."""
-_KEPT = 30
+_MISSED = 90
+"""Writes while a node is down."""
 
 
 def settings() -> dict[str, Any]:
@@ -47,8 +48,7 @@ def settings() -> dict[str, Any]:
     return {
         **LONG_TIMEOUTS,
         "snapshot_policy": "never",
-        "max_in_snapshot_log_to_keep": _KEPT,
-        "_large_snapshot_bytes": 1 << 40,  # behind a large snapshot, the log keeps more than that
+        "max_in_snapshot_log_to_keep": 0,  # with any other value, the log goes back to the older snapshot
         # With this interval, a stall of more than 50 ms makes the probe late by more than 45 ms.
         "_loop_probe_interval_ms": 5,
     }
@@ -218,7 +218,7 @@ class SnapshotLoad:
         harness = self._harness
         missed = (await harness.monitor.status(down))["last"]["index"]
         await harness.stop([down])
-        goal = self._written + 3 * _KEPT
+        goal = self._written + _MISSED
         await harness.until(lambda: self._written >= goal, "writes while a node is down")
         index = await take_snapshot(harness, leader)
         purged = (await harness.monitor.status(leader))["purged"]

@@ -452,6 +452,7 @@ class RestartTests(SynchronousTestCase):
 
     def test_node_refuses_to_start_without_its_snapshot(self) -> None:
         """The purged entries exist only in the snapshot, so the log cannot rebuild the state (J-81, J-90, S-19)."""
+        self.cluster.settings["max_in_snapshot_log_to_keep"] = 0  # otherwise the first snapshot purges nothing
         self.run_and_stop_node()
         empty = FileStateMachine("/data", {}, chain, executor=InlineExecutor(), file_system=SimulatedFileSystem())
         with self.assertRaises(StorageCorrupt):

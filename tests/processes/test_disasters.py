@@ -241,7 +241,7 @@ class DamagedNodeTests(DisasterTestCase):
             [newest] = [each for each in (data / "snap").iterdir() if "-" in each.name]
             flip(newest / "manifest", 60)
 
-        cluster = self.new_cluster({"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 1})
+        cluster = self.new_cluster({"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 0})
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         keys = [f"key-{n}" for n in range(25)]  # for one snapshot, and far from a second one

@@ -44,7 +44,7 @@ class DiskSpace:
     :param needed: the free space below which the store is full.
     :param total: size of the file system.
     :param segments: the log in consecutive ranges, oldest first: the first index of each, and the space that it takes.
-        With these, a node keeps log in proportion to a large snapshot. Without them, it keeps only
+        With these, a node keeps more log for a replay, or for a large snapshot. Without them, it keeps only
         ``max_in_snapshot_log_to_keep`` entries.
     """
 

@@ -38,8 +38,13 @@ class KeptLogTests(SynchronousTestCase):
             self.cluster.result(self.node.propose(["set", str(key), bytes(2000)]))
 
     def write_and_save(self, writes: int) -> int:
-        """Write, and take a snapshot; return how many entries the log then has."""
-        for _ in range(writes):
+        """Write, and take a snapshot; return how many entries the log then has.
+
+        Another snapshot precedes the last write, because the log also goes back to the older one, for a replay.
+        """
+        for left in range(writes, 0, -1):
+            if left == 1:
+                self.cluster.result(self.node.snapshot())
             self.cluster.result(self.node.propose(["set", "key", bytes(1000)]))
         self.cluster.run(1.1)  # the node measures its log
         self.cluster.result(self.node.snapshot())

@@ -6,7 +6,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import DiskCluster
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
 from zlayer_consensus.errors import DomainError, OutOfSpace, TransferInProgress
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
 from zlayer_consensus.node import ConsensusNode
@@ -45,8 +45,12 @@ class SmallDiskCluster(DiskCluster):
             self.result(node.propose(self.put(number)))
 
     def limit(self, *node_ids: int, free: int = FREE_BYTES) -> None:
-        """Limit the disks so that each has ``free`` bytes left."""
+        """Limit the disks so that each has ``free`` bytes left, without the log that is kept only for a replay."""
         for node_id in node_ids:
+            if (node := self.nodes.get(node_id)) and (newest := node._runtime.store.newest()):
+                parts(node).driver.purge(
+                    newest.point.last.index - node._runtime.node.config.max_in_snapshot_log_to_keep
+                )
             self.disks[node_id].capacity = self.disks[node_id].used() + free
 
     def fill(self) -> int:

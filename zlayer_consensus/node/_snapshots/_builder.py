@@ -273,9 +273,11 @@ class SnapshotBuilder(Part):
                 await writer.abort()  # a newer one was received from a leader
                 return None
             self._publishing = True
+            replay_from = self._published() if self._processor.replays_commands else None
             manifest = await writer.publish()
             writer = None
-            self._driver.snapshot_taken(point, self._space.keep_after(manifest))  # only now may the log be purged
+            # Only now may the log be purged.
+            self._driver.snapshot_taken(point, self._space.keep_after(manifest, replay_from))
             return covered
         finally:
             try:

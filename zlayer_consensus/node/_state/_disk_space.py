@@ -186,19 +186,31 @@ class DiskSpaceMonitor(Part):
             return False
         return self.writes_must_wait or min(core.durable, core.commit_index) < core.last.index
 
-    def keep_after(self, snapshot: Manifest) -> int:
-        """Return the index after which the log stays, so that a member that was away needs no large snapshot."""
-        config = self._config
-        if self.full or snapshot.size < config.large_snapshot_bytes or not config.max_in_snapshot_log_to_keep:
-            return snapshot.point.last.index
-        if self.free is None:  # the log has not been measured yet
-            return 0
-        missing = min(snapshot.size // _TRAILING_DIVISOR, self.log_due)
-        for first, size in reversed(self._segments):
-            missing -= size
-            if missing <= 0:
+    def keep_after(self, snapshot: Manifest, replay_from: int | None) -> int:
+        """Return the index after which the log stays, although a new snapshot covers it.
+
+        A member that was away then needs no large snapshot, and a replay can start from the older snapshot. A log that
+        reports no segments, such as one in memory, keeps nothing for that.
+
+        :param replay_from: the index of the older snapshot, or 0 if there is none; None if nobody can replay the log.
+        """
+        config, after = self._config, snapshot.point.last.index
+        has_no_segments = self.free is not None and not self._segments
+        if self.full or self._is_short() or has_no_segments or not config.max_in_snapshot_log_to_keep:
+            return after
+        if replay_from is not None:
+            after = max(replay_from, self._before_newest(self.log_due))
+        if snapshot.size >= config.large_snapshot_bytes:
+            after = min(after, self._before_newest(min(snapshot.size // _TRAILING_DIVISOR, self.log_due)))
+        return after
+
+    def _before_newest(self, size: int) -> int:
+        """Return the index before the newest segments that have this many bytes; 0 if fewer have been measured."""
+        for first, segment_size in reversed(self._segments):
+            size -= segment_size
+            if size <= 0:
                 return first - 1
-        return 0 if self._segments else snapshot.point.last.index
+        return 0
 
     def reserved_for_log(self) -> int:
         """Return how many bytes a new snapshot must leave to the log."""

@@ -1,0 +1,89 @@
+"""A state machine's log goes back to the older snapshot, so that a replay can start there."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from twisted.internet.defer import gatherResults
+from twisted.trial.unittest import SynchronousTestCase
+
+import zlayer_consensus as zc
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster
+
+DEFAULT = zc.ConsensusConfig().max_in_snapshot_log_to_keep
+SEGMENT = 16 << 10
+
+
+@dataclass
+class Counter(zc.Replicated):
+    count: int = 0
+
+    @zc.command
+    def add(self) -> None:
+        self.count += 1
+
+
+class OlderSnapshotTests(SynchronousTestCase):
+    command: Any = ("add", "key", 1)
+
+    def start(self, cluster: NodeCluster) -> None:
+        self.cluster = cluster
+        self.node = cluster.bootstrap(1)
+
+    def write_and_save(self, writes: int = 2 * DEFAULT, at_once: int = 100) -> int:
+        """Write, and take a snapshot; return its index."""
+        for _ in range(writes // at_once):
+            self.cluster.result(gatherResults([self.node.propose(self.command) for _ in range(at_once)]))
+        self.cluster.run(1.1)  # the node measures its log
+        self.cluster.result(self.node.snapshot())
+        return self.node.metrics().last_applied
+
+    @property
+    def purged(self) -> int:
+        return self.node.metrics().purged
+
+    def test_log_goes_back_to_its_start_and_then_to_the_older_snapshot_also_after_a_restart(self) -> None:
+        self.start(DiskCluster(self))
+        first = self.write_and_save()
+        self.assertEqual(self.purged, 0)
+        second = self.write_and_save()
+        self.assertEqual(self.purged, first)
+        self.cluster.stop(1)
+        self.node = self.cluster.make(1)
+        self.write_and_save()
+        self.assertEqual(self.purged, second)
+
+    def test_log_keeps_no_more_files_than_hold_snapshot_bytes_since_last(self) -> None:
+        limit = 10 * SEGMENT
+        self.start(cluster := DiskCluster(self, snapshot_policy="never", snapshot_bytes_since_last=limit))
+        saved = self.write_and_save(8 * DEFAULT)
+        self.assertLess(0, self.purged)
+        self.assertLess(self.purged, saved - DEFAULT)
+        files = [name for name in cluster.disks[1].list("/data/wal") if name.endswith(".seg")]
+        self.assertLessEqual(len(files), 2 * limit // SEGMENT)  # the segments are not quite full
+
+    def test_setting_of_0_keeps_nothing(self) -> None:
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=0))
+        self.assertEqual(self.write_and_save(), self.purged)
+
+    def test_log_in_memory_keeps_only_the_configured_entries(self) -> None:
+        self.start(NodeCluster(self))
+        self.assertEqual(self.write_and_save() - DEFAULT, self.purged)
+
+    def test_log_of_a_class_keeps_only_the_configured_entries(self) -> None:
+        application = zc.Application(Counter)
+        cluster = DiskCluster(self, application=lambda: (application.make_machine(),), max_in_snapshot_log_to_keep=5)
+        cluster.application, self.command = application, Counter.add()
+        self.start(cluster)
+        self.assertEqual(self.write_and_save(20, at_once=1) - 5, self.purged)
+
+    def test_disk_that_runs_short_gives_that_log_up_without_becoming_full(self) -> None:
+        self.start(cluster := DiskCluster(self, low_space_bytes=200_000))
+        saved, disk = self.write_and_save(8 * DEFAULT), cluster.disks[1]
+        disk.capacity = 10 * disk.used()
+        cluster.run(2.0)
+        self.assertEqual(self.purged, 0)
+        disk.capacity = disk.used() + self.node.metrics().needed_bytes - 2 * SEGMENT
+        cluster.run(1.1)
+        self.assertEqual((self.purged, self.node.metrics().full), (saved - DEFAULT, False))
