@@ -3,7 +3,8 @@
 - ``cbor``, ``json``: the two formats, read strictly.
 - ``plain``, ``typed``: an application's values, without and with declared types.
 - ``annotations``, ``models``, ``times``: what those need for annotations, for pydantic, and for times.
-- ``raft_types``, ``shapes``, ``refusals``: an application's types, their descriptions as data, and its errors.
+- ``raft_types``, ``shapes``: an application's types, and their descriptions as data.
+- ``results``, ``refusals``: the results and the errors of its commands.
 - ``calls``, ``method_calls``, ``live_queries``: the messages of clients.
 - ``validation``, ``checked``: checks of what programs have written, and of what people have.
 """
