@@ -8,6 +8,7 @@ from ._util.clock import install_monotonic_clock as install_monotonic_clock
 from .daemon import Host as Host
 from .daemon import node_service as node_service
 from .daemon import NodeService as NodeService
+from .daemon import replay as replay
 from .daemon import run as run
 from .daemon import run_from_environment as run_from_environment
 from .errors import CommandRefused as CommandRefused

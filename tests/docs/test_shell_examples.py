@@ -306,7 +306,8 @@ class DocumentedCommandTests(SynchronousTestCase):
         for (command, shown), output in zip(typed, printed.split("\0")[:-1], strict=True):
             expected = ".*".join(map(re.escape, normalize(shown).split("…")))
             self.assertTrue(re.search(expected, normalize(output)), f"$ {command}{output}")
-        self.assertNotIn("Traceback", printed + "".join(log.read_text("utf-8") for log in machines.home.glob("*.log")))
+        logs = "".join(log.read_text("utf-8") for log in machines.home.glob("*.log"))
+        self.assertEqual((printed + logs).count("Traceback"), sum(shown.count("Traceback") for _, shown in typed))
         return printed
 
     def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
@@ -331,10 +332,17 @@ class DocumentedCommandTests(SynchronousTestCase):
         text = PAGES["toolkit"].read_text(encoding="utf-8")
         block = r"\n\n((?:   .*\n|\n)+)"
         files = {name: dedent(code) for name, code in re.findall(rf"as\s``(\S+)``:\n\n.*python{block}", text)}
-        [diff] = re.findall(f"code-block:: diff{block}", text)
-        files["edited.py"] = edited(files["one_node.py"], dedent(diff).strip() + "\n")
-        printed = self.paste("toolkit", files, {"python one_node.py &&": "mv edited.py one_node.py"})
-        expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$", "^7$"]
+        durable, bug, fix = (dedent(each).strip("\n") + "\n" for each in re.findall(f"code-block:: diff{block}", text))
+        files["edited.py"] = edited(files["one_node.py"], durable)
+        files["bug.py"] = edited(files["stock.py"], bug)
+        files["fix.py"] = edited(files["bug.py"], fix)
+        meanwhile = {
+            "python one_node.py &&": "mv edited.py one_node.py",
+            "kill $(jobs -p); wait": "cat *.log >earlier.log; cp bug.py stock.py",  # the restart empties the logs
+            "zconsensus log replay cluster/node-1/data --application stock:application --state": "cp fix.py stock.py",
+        }
+        printed = self.paste("toolkit", files, meanwhile)
+        expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$", "^7$", "^KeyError", "^2$"]
         self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 
     def test_every_page_with_commands_has_a_test(self) -> None:

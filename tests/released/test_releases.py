@@ -28,13 +28,13 @@ from zlayer_consensus import Application, InitialMember, blocking, node_service
 from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus._encoding.calls import RESULT, decode_error, take_frames
 from zlayer_consensus._util.version import VERSION
-from zlayer_consensus.daemon import check_state
+from zlayer_consensus.daemon import check_state, replay
 from zlayer_consensus.errors import ClusterTooOld
 from zlayer_consensus.network._codec import decode_reply, decode_request, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames
 from zlayer_consensus.status import Status
-from zlayer_consensus.storage import RealFileSystem, saved_state
+from zlayer_consensus.storage import open_history
 
 from ._cases import ALL_CASES, CASES, RELEASES, LaterShelves, Shelves, Warehouse, fields_of, unpack
 
@@ -115,6 +115,13 @@ class LastReleaseTests(RestoringTestCase):
             self.run_program("log", "verify", directory)
             with served(case.application, directory) as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
+
+    def test_state_machine_is_replayed_from_the_directory_and_the_backup_of_the_release(self) -> None:
+        case, directory = CASES["plain"], self.unpack("plain")
+        for source, first in ((directory, None), (directory, 1), (self.release / "plain" / "state.backup", None)):
+            self.assertEqual(replay(case.application, source, first=first).counts, case.contents)
+        shown = self.run_log("replay", self.unpack("kv"), "--application", "kv", "--from", 1).stdout
+        self.assertEqual(len(shown.splitlines()), len(CASES["kv"].in_snapshot + CASES["kv"].in_log))
 
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
         for name, case in CASES.items():
@@ -263,8 +270,8 @@ class TooOldDataTests(RestoringTestCase):
         for name, case in self.cases():
             application, directory = ALL_CASES[name].application, unpack(case, self.root)
             before = self.contents_of(directory)
-            with self.assertRaises(ClusterTooOld):  # as in twistd zconsensus --check
-                check_state(application, saved_state(RealFileSystem(), str(directory)), b"")
+            with self.assertRaises(ClusterTooOld), open_history(str(directory)) as saved:  # as in --check
+                check_state(application, saved, b"", checks_digest=True)
             service = reactor.call(partial(node_service, 1, members, directory, application, reactor=reactor))
             reactor.call(service.startService)
             error = reactor.call(service.when_stopped)

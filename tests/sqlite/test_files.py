@@ -26,7 +26,7 @@ from tests.kits.storage.sqlite import damage_index, database_class, other_librar
 from tests.kits.system import wait_for
 from tests.sqlite._cases import RELEASES
 from zlayer_consensus import blocking
-from zlayer_consensus.daemon._application import check_application
+from zlayer_consensus.daemon._check import check_application
 from zlayer_consensus.sqlite import ReplicatedDatabase, _contents
 from zlayer_consensus.testing import Cluster
 

@@ -30,6 +30,9 @@ def raise_if_failed(application: Application, found: ReleaseCheck, path: str) ->
 def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None:
     """Try APPLICATION, such as jobs:Jobs, on a copy of the data in BACKUP. This needs no cluster.
 
+    A state machine loads the snapshot, and applies the entries after it; the exit code is 9 if that fails. Only a
+    backup that was made with --directory has entries.
+
     For a class, it lists the calls that were removed or changed, runs the pending migrations, names those that are not
     additive, and decodes every item, timer and task. The exit code is 9 if the class cannot use the data, 1 if it
     cannot decode some timers or tasks or its validators refuse some items or a rollback would fail, and else 0.
@@ -37,7 +40,7 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
     application = import_application(name, "APPLICATION")
     with open_regular(path) as file:
         backup = verified(file, path, out)
-        found = daemon.check_state(application, backup.state(), backup.header.cluster_id)
+        found = daemon.check_state(application, backup.state(), backup.header.cluster_id, checks_digest=True)
     lines = [("changed", each) for each in found.calls]
     if found.migrations and not found.error:
         cost = f"writes would wait for about {found.seconds:.1f} s, and {size(found.change_bytes)} be replicated"
@@ -45,10 +48,12 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
         follows = "is not additive, so the former release will not take over by itself"
         lines += [("note", f"{name} {follows}") for name in found.non_additive]
     lines += [("unused", f"{each} stays in the data until a migration deletes it") for each in found.unused_fields]
+    lines += [("note", found.replay)] if found.replay else []
     lines += [("warning", each) for each in found.warnings]
     for heading, text in lines:
         out.text(f"{out.heading(heading.ljust(9))} {printable(text)}")
-    verdict = "" if found.error else out.good(f"{application.name} can use the data in {printable(path)}")
+    can_use = not (found.error or found.untried)
+    verdict = out.good(f"{application.name} can use the data in {printable(path)}") if can_use else ""
     out.put("release_check", {name: each for name, each in found._asdict().items() if name != "tasks"}, verdict)
     out.flush()
     raise_if_failed(application, found, path)

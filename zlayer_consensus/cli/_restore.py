@@ -129,9 +129,10 @@ def _check(backup: BackupFile, path: str, name: str, directory: str, out: Output
     application = import_application(name)
     while not os.path.isdir(directory):
         directory = os.path.dirname(os.path.abspath(directory))
-    found = daemon.check_state(application, backup.state(), _NEW_CLUSTER_ID, directory)
+    # No digest is checked, because a restore also has to save the data of an application that is not deterministic.
+    found = daemon.check_state(application, backup.state(), _NEW_CLUSTER_ID, checks_digest=False, beside=directory)
     raise_if_failed(application, found, path)
-    for warning in found.timers + found.invalid:
+    for warning in filter(None, (*found.timers, *found.invalid, *found.untried, found.replay)):
         out.note(warning)
     return found.tasks
 

@@ -6,6 +6,7 @@ service into a process of its own, and only they change that process.
 - ``service``, ``_run``, ``_process_service``: the plugin, ``run``, and the setup of a process that a node owns.
 - ``_node_service``, ``_assembly``, ``_transport``, ``_dependents``: the service, and its parts.
 - ``_config``, ``_environment``, ``_application``: its configuration, and the application that this names.
+- ``_check``, ``_replay``: run an application on saved data, without a node.
 - ``_api``: the HTTP interface for clients.
 - ``_backups``, ``_client_address``: scheduled backups, and the check of the advertised address.
 - ``_process``, ``_threads``: the operating system, and blocking calls.

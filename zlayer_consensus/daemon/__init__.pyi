@@ -23,4 +23,9 @@ from ._node_service import NodeService as NodeService
 from ._process._descriptors import connection_limits as connection_limits
 from ._run import run as run
 from ._run import run_from_environment as run_from_environment
-from ._application import check_state as check_state
+from ._check import check_state as check_state
+from ._replay import replay as replay
+from ._replay import entries_before as entries_before
+from ._replay import machine_to_replay as machine_to_replay
+from ._replay import open_replica as open_replica
+from ._replay import replay_failure as replay_failure

@@ -6,19 +6,15 @@ import importlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from operator import attrgetter
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, Final
 
 from twisted.logger import Logger
 from twisted.web.resource import IResource
 
 from .._config.file import ConfigFileError
-from ..node import Application, ChangesDiffer, as_application, declaration_of
-from ..raft import EntryKind, Membership
-from ..replicated import ClassMachine, ReleaseCheck, StateCopy
-from ..storage import RealFileSystem, SavedState, saved_state
+from ..node import Application, as_application, declaration_of
 from ._config._model import NodeConfig
 
 if TYPE_CHECKING:
@@ -33,50 +29,6 @@ _log = Logger()
 def load_application(config: NodeConfig) -> Application:
     """Import the application that the configuration names; see :func:`application_named`."""
     return application_named(config.application, config.sources.of("node.application"))
-
-
-def check_application(application: Application, config: NodeConfig, cluster_id: bytes) -> ReleaseCheck:
-    """Check an application against a node's settings and its data directory; see :func:`check_state`.
-
-    The data is checked only if all of it is in our files.
-
-    :raises ConfigError: if the initial state is too large.
-    :raises StorageFailed: if the data directory cannot be read.
-    """
-    declaration_of(application, application.make_machine()).check_config(config.consensus)
-    if config.own_stores:
-        return ReleaseCheck()
-    return check_state(application, saved_state(RealFileSystem(), config.data_dir), cluster_id)
-
-
-def check_state(
-    application: Application, saved: SavedState, cluster_id: bytes, beside: str | None = None
-) -> ReleaseCheck:
-    """Check an application against saved data, as the start of a node does. A class is also tried on a copy of it.
-
-    :param cluster_id: the cluster in which it would run.
-    :param beside: the directory for the copy; None for the temporary one of the system.
-    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
-    """
-    machine = application.make_machine()
-    declaration = declaration_of(application, machine)
-    memberships = [] if saved.chunks is None else [saved.point.membership]
-    memberships += [Membership.decode(each.payload) for each in saved.entries if each.kind == EntryKind.CONFIG]
-    if memberships:
-        declaration.check_newest(memberships[-1])
-    for each in memberships:
-        declaration.check_cluster(each)
-    try:
-        if isinstance(machine, ClassMachine):
-            with (
-                TemporaryDirectory(".tmp", "zconsensus-", beside) as directory,
-                closing(StateCopy(machine, directory)) as copy,
-            ):
-                copy.load(saved)
-                return copy.check(cluster_id)
-    except (ValueError, ChangesDiffer) as error:
-        return ReleaseCheck(f"it cannot load the data: {one_line(error)}")
-    return ReleaseCheck()
 
 
 def application_named(name: str, source: str) -> Application:

@@ -119,8 +119,9 @@ class Options(usage.Options):
 
     def _check(self, path: str) -> NoReturn:
         """Print what a start would do, and exit."""
-        from ._application import check_application, load_application
+        from ._application import load_application
         from ._assembly import check_named_parts
+        from ._check import check_application
         from ._config._effective import effective_config
         from ._process._exit import exit_on_error
         from ._process._failure import print_error
@@ -140,7 +141,7 @@ class Options(usage.Options):
             print(f"changed: {line}")
         if found.migrations:
             print(f"pending migrations: {', '.join(found.migrations)}; on a copy they took {found.seconds:.1f} s")
-        for line in ignored:
+        for line in filter(None, (found.replay, *ignored)):
             print(line)
         if overrides := config.sources.overrides():
             print(f"the environment sets {overrides}")

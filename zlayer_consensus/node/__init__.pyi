@@ -63,3 +63,4 @@ from ._classes._entry import MIGRATION_KINDS as MIGRATION_KINDS
 from ._classes._entry import migrations_in as migrations_in
 from ._execution._evaluating_machine import Sample as Sample
 from ._execution._evaluating_machine import Verdicts as Verdicts
+from ._state_machine._offline import OfflineReplica as OfflineReplica

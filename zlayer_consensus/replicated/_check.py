@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import time
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple, cast
-
-from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from .._encoding import cbor
 from .._encoding.method_calls import OWN_PREFIX, call_text, method_in
 from .._encoding.shapes import Shape, changes
+from .._util.no_reactor import finish
 from ..errors import last_resort
 from ..node import (
     MIGRATION_KINDS,
@@ -77,6 +75,8 @@ class ReleaseCheck(NamedTuple):
     :param timers: a sentence for each method that has timers or tasks which the release cannot decode.
     :param invalid: a sentence for each field that has items which the release's validators refuse.
     :param rollback: a sentence if the former release may be unable to use the migrated data.
+    :param untried: a sentence if the data could not be tried, although it should have been.
+    :param replay: for a state machine, a sentence that says whether its ``apply`` was tried.
     :param tasks: those in the data.
     :param unused_fields: those that would stay in the data, although the release lacks them.
     """
@@ -90,13 +90,15 @@ class ReleaseCheck(NamedTuple):
     timers: tuple[str, ...] = ()
     invalid: tuple[str, ...] = ()
     rollback: tuple[str, ...] = ()
+    untried: tuple[str, ...] = ()
+    replay: str = ""
     tasks: PendingTasks = PendingTasks()
     unused_fields: tuple[str, ...] = ()
 
     @property
     def warnings(self) -> tuple[str, ...]:
         """All sentences that should be read before a deploy."""
-        return self.timers + self.invalid + self.rollback
+        return self.timers + self.invalid + self.rollback + self.untried
 
 
 class StateCopy:
@@ -118,7 +120,7 @@ class StateCopy:
     def close(self) -> None:
         """Close the files of the machine."""
         if self._has_files:
-            _wait(self._machine.close())
+            finish(self._machine.close())
 
     def load(self, saved: SavedState) -> None:
         """Load a snapshot, and apply the entries after it. That runs no code of the application.
@@ -127,13 +129,12 @@ class StateCopy:
         """
         if saved.chunks is not None:
             self._checksum = read_sessions(saved.chunks).checksum
-            _wait(self._machine.restore(_asynchronous(saved.chunks)))
-        index = saved.point.last.index + len(saved.entries) + 1
-        elapsed_ms = saved.entries[-1].elapsed_ms if saved.entries else saved.point.elapsed_ms
-        self._context = ApplyContext(index, int(time.time() * 1000), elapsed_ms)
-        for index, own in self._changes(saved.entries):
+            finish(self._machine.restore(_asynchronous(saved.chunks)))
+        elapsed_ms = max((each.elapsed_ms for each in saved.entries()), default=saved.point.elapsed_ms)
+        self._context = ApplyContext(saved.last_index + 1, int(time.time() * 1000), elapsed_ms)
+        for index, own in self._changes(saved.entries()):
             try:
-                _wait(self._machine.apply([own], self._context))
+                finish(self._machine.apply([own], self._context))
             except (ValueError, ChangesDiffer) as error:
                 raise ValueError(f"entry {index} cannot be applied: {error}; {last_resort(index)}") from error
 
@@ -177,7 +178,7 @@ class StateCopy:
             migrated = draft.migrate(self._context, cluster_id)
         if migrated.error is not None:
             return found._replace(error=f"its migration fails with {describe(migrated.error, _MAX_ERROR_TEXT)}")
-        _wait(machine.apply([migrated.changes], self._context))
+        finish(machine.apply([migrated.changes], self._context))
         found = found._replace(seconds=time.perf_counter() - started, change_bytes=len(migrated.changes))
         if lost := "; ".join(losses()):
             found = found._replace(rollback=(f"the former release may be unable to use the migrated data: {lost}",))
@@ -219,17 +220,3 @@ def _changed_calls(old: Mapping[str, list[Shape]], new: Mapping[str, list[Shape]
 async def _asynchronous(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
     for chunk in chunks:
         yield chunk
-
-
-def _wait(work: Awaitable[object] | None) -> None:
-    """Finish the work of a machine without threads, and raise its exception."""
-
-    async def run() -> None:
-        if work is not None:
-            await work
-
-    failures: list[Failure] = []
-    running = Deferred.fromCoroutine(run()).addErrback(failures.append)
-    assert running.called, "without threads, nothing can be left to wait for"
-    for failure in failures:
-        failure.raiseException()

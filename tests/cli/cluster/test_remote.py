@@ -461,7 +461,8 @@ class ClusterCommandTests(RemoteTestCase):
 
     def test_status_asks_whether_nodes_are_running_if_none_responds(self) -> None:
         self.cluster.down = set(DEFAULT_ENDPOINTS)
-        self.assertIn("are the nodes running", self.run_program("status", exit_code=14).stderr)
+        shown = self.run_program("status", exit_code=14).stderr
+        self.assertRegex(shown, "are the nodes running.*\n.*their logs say why; zconsensus log replay")
 
     def test_member_list_has_a_header_above_aligned_columns(self) -> None:
         head, *rows = self.run_program("member", "list").stdout.splitlines()

@@ -242,7 +242,7 @@ class DocumentTests(CliTestCase):
         for line in lines:
             seen.setdefault(line["kind"], set()).update(set(line) - {"kind"})
         self.assertEqual({}, {kind: keys - known.get(kind, set()) for kind, keys in seen.items() if keys - known[kind]})
-        self.assertEqual(set(known), set(seen) | {"leftover"})
+        self.assertEqual(set(known), set(seen) | {"leftover", "outcome", "value"})  # test_replay has the last two
 
 
 class ManyEntriesTests(CliTestCase):

@@ -170,7 +170,8 @@ def _unavailable(cluster: _ClusterState) -> Iterator[Finding]:
         missing = sorted(cluster.voters - cluster.alive)
         problem = f"has no majority: {voters - len(missing)} of {voters} voters respond"
         remedy = (
-            "start the others; only if their data is lost permanently: zconsensus restore (docs/howto/disaster.rst)"
+            "start the others; if they stop again, their logs say why, and zconsensus log replay shows an exception "
+            "in apply; only if their data is lost permanently: zconsensus restore (docs/howto/disaster.rst)"
         )
     else:
         problem = "has no leader, although a majority responds"

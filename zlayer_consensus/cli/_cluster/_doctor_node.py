@@ -96,7 +96,8 @@ def _not_running(config: NodeConfig, responses: Sequence[Response]) -> Finding:
         ExitCode.OK if is_new else ExitCode.UNAVAILABLE,
         f"This node, {config.name or config.node_id},",
         "is not running",
-        "If it has stopped or does not start, the last lines of its log say why: journalctl -u zconsensus",
+        "If it has stopped or does not start, the last lines of its log say why: journalctl -u zconsensus. After an "
+        f"exception in apply: zconsensus log replay {config.data_dir} --application {config.application}",
         f"systemctl start zconsensus; or: twistd -n --pidfile= zconsensus --config {config.sources.path}",
     )
 

@@ -214,7 +214,8 @@ class Remote(Settings):
                 return "\nname the CA of the nodes' certificates in --authority, and your own in --certificate"
             if self.tls is None and "Connection" in reasons and "refused" not in reasons.lower():
                 return "\nif the nodes use TLS, name the CA of their certificates in --authority"
-            return f"\nare the nodes running? {self.address_hint}"
+            stopped = "if they have stopped, their logs say why; zconsensus log replay shows an exception in apply"
+            return f"\nare the nodes running? {self.address_hint}\n{stopped}"
         if isinstance(error, NotLeader):
             return "\nno majority of the voters can reach each other: zconsensus status shows who is missing"
         if isinstance(error, OutcomeUnknown):

@@ -1,6 +1,6 @@
 """``zconsensus log``: the commands that inspect a data directory.
 
-- ``_group``, ``_stat``, ``_dump``, ``_verify``, ``_diff``: the commands.
+- ``_group``, ``_stat``, ``_dump``, ``_verify``, ``_diff``, ``_replay``: the commands.
 - ``_directory``, ``_verdict``: reading a directory, and judging it.
 - ``_payload``, ``_evaluated``: entries as text.
 """

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+
 import click
 
 from .._options import DIRECTORY, SNAPSHOTS, common_options
@@ -11,6 +13,7 @@ from ._directory import DataDirectory
 from ._dump import TYPES, Selection, dump, first_of_newest
 from ._evaluated import EvaluatedEntries, state_kind_of
 from ._payload import MODES, Payloads
+from ._replay import replay
 from ._stat import stat
 from ._verify import verify
 
@@ -33,6 +36,9 @@ def _payloads(directory: DataDirectory, mode: str | None, application: str | Non
     if (application is not None or changes) and mode not in (None, "decoded"):
         raise click.UsageError("--application and --changes work with --payload decoded only")
     kind = state_kind_of(directory)
+    if changes and not kind:
+        directory.require()
+        raise click.UsageError("--changes applies only to a class; for a state machine, use zconsensus log replay")
     evaluated = EvaluatedEntries(kind, changes) if kind else None
     return Payloads("decoded" if changes else mode, application, evaluated)
 
@@ -96,6 +102,36 @@ def dump_command(
         first = first_of_newest(found, newest)
     selection = Selection(first, last, frozenset(terms), frozenset(types))
     ctx.exit(dump(found, out, payloads, selection))
+
+
+@log_command.command("replay")
+@click.argument("source", type=click.Path())
+@click.option("--application", metavar="NAME", required=True, help="As in the node's configuration.")
+@click.option("--from", "first", type=click.IntRange(1), metavar="INDEX", help="Go back to this entry.")
+@click.option("--before", type=click.IntRange(1), metavar="INDEX", help="Stop before this entry.")
+@click.option("--state", is_flag=True, help="Show the state at the end instead of the commands, one value per line.")
+@SNAPSHOTS
+@common_options
+def replay_command(
+    source: str,
+    application: str,
+    first: int | None,
+    before: int | None,
+    state: bool,
+    snapshots: str | None,
+    out: Output,
+) -> None:
+    """Run a state machine on the log, and show the outcome of each command.
+
+    SOURCE is a data directory or a backup. Whatever else the application's apply does, such as logging, happens again.
+    The exit code is 9 if it raises an exception, or if the state does not match a digest that the log records.
+    """
+
+    if first is not None and before is not None and before < first:
+        raise click.UsageError(f"--before {before} is less than --from {first}")
+    if not os.path.isfile(source):
+        DataDirectory(source, snapshots).require()
+    replay(source, snapshots, application, first, before, state, out)
 
 
 @log_command.command("verify")

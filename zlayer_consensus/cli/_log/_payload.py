@@ -122,7 +122,7 @@ class Payloads:
         if self._mode == "masked":
             digest, text = _masked(payload)
             fields, line = fields | digest, f"{line}  {text}".lstrip()
-        return fields, _CHANGE.join(map(_cut, (line, *changes)))
+        return fields, _CHANGE.join(map(cut, (line, *changes)))
 
 
 def _shown(
@@ -134,12 +134,12 @@ def _shown(
 ) -> tuple[dict[str, Any], str]:
     try:
         value = decode(payload)
-        return {key: to_json(value)}, _cut(to_text(value))
+        return {key: to_json(value)}, cut(to_text(value))
     except Exception as error:
         # The application's types may raise any error.
         fields, text = _hex(payload)
         reason = f"{type(error).__name__}: {error}"
-        return {**fields, "payload_error": reason}, f"{text} {_cut(f'(cannot be decoded: {reason})')}"
+        return {**fields, "payload_error": reason}, f"{text} {cut(f'(cannot be decoded: {reason})')}"
 
 
 def _masked(payload: bytes) -> tuple[dict[str, Any], str]:
@@ -148,12 +148,12 @@ def _masked(payload: bytes) -> tuple[dict[str, Any], str]:
 
 
 def _hex(payload: bytes) -> tuple[dict[str, Any], str]:
-    return {"payload_hex": payload.hex()}, _cut(payload[:_SHOWN].hex())
+    return {"payload_hex": payload.hex()}, cut(payload[:_SHOWN].hex())
 
 
 def _text(payload: bytes) -> tuple[dict[str, Any], str]:
     text = payload.decode("utf-8", "backslashreplace")
-    return {"payload_text": text}, _cut(text)
+    return {"payload_text": text}, cut(text)
 
 
 def _is_text(payload: bytes) -> bool:
@@ -163,7 +163,8 @@ def _is_text(payload: bytes) -> bool:
         return False
 
 
-def _cut(text: str) -> str:
+def cut(text: str) -> str:
+    """Return text that is printable, and short enough for a line."""
     text = printable(text[: _SHOWN + 1])
     return text if len(text) <= _SHOWN else text[: _SHOWN - 3] + "..."
 

@@ -14,7 +14,10 @@ from ._application import Application
 
 _MAX_SCHEMA_BYTES = 64 << 10
 """The limit for the encoded types of an application. Each configuration entry and each snapshot has a copy."""
-INCOMPATIBLE_REMEDY = "No version may do that: restore the old declaration, and add a field or a class instead"
+NEW_CLUSTER_REMEDY = (
+    "To change it anyway, fill a new cluster with the state that zc.replay gets from a backup (docs/howto/replay.rst)"
+)
+"""For a change that no version allows, in a cluster that runs a state machine."""
 
 
 class Declaration:
@@ -84,7 +87,10 @@ class Declaration:
         self._check_name(recorded)
         self.levels.check(recorded.levels)
         if recorded.schema and _kind_of_state(recorded.schema) != _kind_of_state(self.schema):
-            raise TypesChanged(recorded.levels.application, "the kind of state has changed", INCOMPATIBLE_REMEDY)
+            remedy = "No version may do that: restore the old kind"
+            if "evaluated" not in shapes_in(recorded.schema):  # a class cannot be replayed
+                remedy += f". {NEW_CLUSTER_REMEDY}"
+            raise TypesChanged(recorded.levels.application, "the kind of state has changed", remedy)
 
 
 def _kind_of_state(schema: bytes) -> tuple[str | None, bool]:

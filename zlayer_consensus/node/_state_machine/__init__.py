@@ -5,4 +5,5 @@ Versions and the check of a replay guard that.
 - ``_processor``, ``_applying``: appending commands, and applying them.
 - ``_plain_state``: snapshots and digests of a ``FunctionStateMachine``.
 - ``_versions``, ``_conversions``, ``_replay_check``: upgrades, the snapshot after one, and the check of a replay.
+- ``_offline``: applying saved entries without a node, for the tools.
 """

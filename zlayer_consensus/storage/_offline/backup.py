@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import struct
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import chain
 from math import inf
@@ -49,12 +49,22 @@ class SavedState(NamedTuple):
 
     :param point: that of the snapshot, or :data:`LOG_START`.
     :param chunks: those of the snapshot; None if there is none.
-    :param entries: those that follow it.
+    :param entries: returns an iterator over those that follow it. They are read from the disk at each call.
+    :param last_index: that of the last entry, or else of the snapshot.
+    :param commit_index: the entries up to this index are known to be committed.
+    :param earliest_index: the first entry after the oldest snapshot that the source could have given instead.
     """
 
     point: SnapshotPoint
     chunks: Iterator[bytes] | None
-    entries: Sequence[Entry]
+    entries: Callable[[], Iterator[Entry]]
+    last_index: int
+    commit_index: int
+    earliest_index: int
+
+
+NO_STATE = SavedState(LOG_START, None, lambda: iter(()), 0, 0, 1)
+"""That of a node which has never started."""
 
 
 class DirectorySummary(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -311,9 +321,10 @@ class BackupFile:
             yield from frames[part].feed(data)
 
     def state(self) -> SavedState:
-        """Return the snapshot and the entries."""
+        """Return the snapshot and the entries. They share the file, so read only one of them at a time."""
         chunks = None if self.header.manifest is None else self.snapshot_chunks()
-        return SavedState(self.header.snapshot, chunks, list(self.entries()))
+        point = self.header.snapshot
+        return SavedState(point, chunks, self.entries, self.end.last.index, self.commit_index, point.last.index + 1)
 
     def entries(self) -> Iterator[Entry]:
         """Iterate over the entries after the snapshot.

@@ -59,7 +59,7 @@ const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 // The next steps that `zconsensus status` gives for what no member can report itself.
 const REMEDIES = {
   silent: "on the machine of a member that does not respond, see its log, and run zconsensus doctor --config FILE",
-  majority: "start the others; only if their data is lost permanently: zconsensus restore",
+  majority: "start the others; if they stop again, their logs say why; only if their data is lost permanently: zconsensus restore",
   leader: "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs",
 };
 

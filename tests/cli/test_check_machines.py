@@ -1,0 +1,149 @@
+"""``check``, ``restore --application`` and ``twistd zconsensus --check`` replay a state machine."""
+
+from __future__ import annotations
+
+import io
+import sys
+from contextlib import redirect_stdout
+from pathlib import Path
+from unittest.mock import patch
+
+from click.testing import Result
+
+from tests.kits.applications import library
+from tests.kits.cli import flip, records, segments
+from tests.kits.examples import example
+from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
+from zlayer_consensus.daemon.service import Options
+
+
+class CheckTestCase(LibraryTestCase):
+    def check_node(self, name: str, raft: str = "") -> tuple[object, str]:
+        """Run ``--check`` on the data of node 1; return its exit code and its output."""
+        path = self.root / "node.toml"
+        path.write_text(
+            f'[node]\nid = 1\ndata_dir = "node-1"\napplication = "{name if ":" in name else release(name)}"\n'
+            '[listen]\npeer = "tcp:7001:interface=127.0.0.1"\nclient = "tcp:8001:interface=127.0.0.1"\n'
+            f'[cluster]\nmembers = [{{ id = 1, peer = "127.0.0.1:7001", client = "127.0.0.1:8001" }}]\n[raft]\n{raft}\n'
+        )
+        with redirect_stdout(io.StringIO()) as output, patch.object(sys, "__stderr__", output):
+            ended = self.assertRaises(SystemExit, Options().parseOptions, ["--config", str(path), "--check"])
+        return ended.code, output.getvalue()
+
+    def restore(self, backup: Path, name: str, *options: object, exit_code: int = 0) -> Result:
+        arguments = ("--out", self.root / "new", "--member", "1=a:1,a:2", "--yes", "--application", release(name))
+        return self.run_program("restore", backup, *arguments, *options, exit_code=exit_code)
+
+
+class FailingEntryTests(CheckTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.start(library.buggy)
+        self.lend()
+        self.index = self.stop_with_bug()
+
+    def test_check_of_a_node_fails_at_an_entry_that_may_not_be_committed_and_passes_with_the_fix(self) -> None:
+        code, output = self.check_node("buggy")
+        self.assertEqual(code, 9)
+        self.assertRegex(output, f"fails at entry {self.index}.*KeyError.*may not be committed.*log replay")
+        code, output = self.check_node("good")
+        self.assertEqual((code, "any side effect of apply, such as logging, was repeated" in output), (0, True))
+
+    def test_check_of_a_backup_with_that_entry_fails_and_passes_with_the_fix(self) -> None:
+        backup = self.backup()
+        self.assertIn("KeyError", self.run_program("check", release("buggy"), backup, exit_code=9).stderr)
+        self.assertIn("were replayed", self.run_program("check", release("good"), backup).stdout)
+
+    def test_restore_writes_nothing_unless_before_drops_that_entry(self) -> None:
+        backup = self.backup()
+        self.restore(backup, "buggy", exit_code=9)
+        self.assertFalse((self.root / "new").exists())
+        self.restore(backup, "buggy", "--before", self.index)
+
+
+class DigestTests(CheckTestCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.start(digest_interval=0.5, snapshot_policy="never")
+        self.lend()
+        self.cluster.run(2)
+
+    def test_release_that_changes_the_past_fails_both_checks_but_can_restore(self) -> None:
+        code, output = self.check_node("unguarded")
+        self.assertEqual((code, "computes another state" in output), (9, True))
+        backup = self.backup()
+        self.run_program("check", release("unguarded"), backup, exit_code=9)
+        self.restore(backup, "unguarded")
+
+    def test_no_digest_is_checked_if_the_node_would_check_none(self) -> None:
+        self.assertEqual(self.check_node("unguarded", "digest_interval = 0")[0], 0)
+        self.snapshot()
+        self.assertEqual(self.check_node("unguarded")[0], 0)
+
+    def test_only_the_newest_digest_is_checked_as_at_a_start(self) -> None:
+        state = self.node.machine.state
+        for count in (99, 1):  # the digest in between is one that no replay reproduces
+            state.count = count
+            self.cluster.result(self.node.propose(library.Return("unknown")))
+            self.cluster.run(2)
+        self.assertEqual(self.check_node("good")[0], 0)
+        self.run_program("log", "replay", self.data, "--application", release("good"), exit_code=9)
+
+
+class UntriedTests(CheckTestCase):
+    def test_backup_without_a_log_passes_with_the_note_that_apply_was_not_tried(self) -> None:
+        self.start()
+        self.cluster.result(self.node.propose(library.Return("unknown")))
+        self.assertIn("apply was not tried", self.run_program("check", release("buggy"), self.backup()).stdout)
+
+    def test_snapshot_that_the_machine_cannot_load_fails_the_check(self) -> None:
+        self.start(library.tally)
+        self.lend()
+        found = self.run_program("check", release("fails_in_restore"), self.backup(), exit_code=9)
+        self.assertIn("the snapshot: LookupError: unknown format", found.stderr)
+
+    def test_machine_that_waits_gets_a_warning_instead_of_a_verdict_and_can_be_restored(self) -> None:
+        self.start(library.tally)
+        self.lend()
+        backup = self.backup()
+        found = self.run_program("check", release("waits_in_restore"), backup, exit_code=1)
+        self.assertEqual(("waits for a thread" in found.stdout, "can use" in found.stdout), (True, False))
+        self.assertIn("was not tried", self.restore(backup, "waits_in_restore").stderr)
+
+    def test_check_of_a_node_does_not_run_a_machine_that_might_share_its_state_and_says_so(self) -> None:
+        self.start(library.tally)
+        self.lend()
+        calls: list[object] = []
+        library.CALLS.append(calls.append)
+        code, output = self.check_node("tally")
+        self.assertEqual((code, calls, "apply was not tried, because Tally might share" in output), (0, [], True))
+
+    def test_check_of_a_node_runs_a_machine_with_a_working_directory_beside_that_of_the_node(self) -> None:
+        self.start(example("own_database").application)
+        self.cluster.result(self.node.propose(["anna", 5]))
+        code, output = self.check_node("own_database:application")
+        self.assertEqual((code, "were replayed" in output, self.node.machine.balance("anna")), (0, True, 5))
+
+
+class RunningNodeTests(CheckTestCase):
+    def test_check_passes_although_the_node_deletes_the_log_meanwhile(self) -> None:
+        def purge(_context: object) -> None:
+            library.CALLS.clear()
+            self.lend(15)
+            self.snapshot()
+
+        self.start(max_in_snapshot_log_to_keep=0)
+        last = self.lend(40)
+        old = segments(self.data)
+        library.CALLS.append(purge)
+        code, output = self.check_node("good")
+        self.assertEqual((code, f"entries 1 to {last} were replayed" in output), (0, True))
+        self.assertEqual([each for each in old if each.exists()], [])
+
+    def test_damage_fails_the_check_as_it_would_fail_a_start(self) -> None:
+        self.start(snapshot_policy="never")
+        self.lend(40)
+        self.cluster.stop(1)
+        oldest = segments(self.data)[0]
+        flip(oldest, [each for each in records(oldest) if each.entries][-1].position + 70)
+        self.assertEqual(self.check_node("good")[0], 5)

@@ -1,0 +1,138 @@
+"""``zconsensus log replay``: run a state machine on saved data, and print the outcome of each command, or the state."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from ... import daemon  # which imports its modules when they are used
+from ..._encoding.plain import MAPPINGS
+from ..._encoding.refusals import parts_of
+from ..._encoding.typed.compare import contents
+from ..._util.text import safe_text
+from ...errors import ApplyFailed, DomainError, ExitCode, ReplayDiverged
+from ...raft import Entry, EntryKind
+from ...storage import FunctionStateMachine, SavedState, open_history
+from .._application import import_application
+from .._exit import CommandFailed
+from .._output import Output, at_time, plain, printable
+from ._dump import entry_fields
+from ._payload import Payloads, cut, kind_name
+
+if TYPE_CHECKING:  # importing it would slow every other command down
+    from ...node import OfflineReplica
+
+
+def replay(
+    source: str, snapshots: str | None, name: str, first: int | None, before: int | None, state: bool, out: Output
+) -> None:
+    """Print the outcomes from entry ``first`` on, or else the state at the end.
+
+    :param name: that of the application.
+    :raises CommandFailed: after an exception of the application, or if its state does not match a recorded digest.
+    """
+    with redirect_stdout(sys.stderr):  # what the application prints must not get into the output
+        application = import_application(name)
+        machine = daemon.machine_to_replay(application)
+        if state and not isinstance(machine, FunctionStateMachine):
+            raise click.UsageError("--state needs a FunctionStateMachine; read any other in Python, with zc.replay")
+        with open_history(source, first, before, snapshots) as saved:
+            for note in _notes(saved, before, state):
+                out.note(note)
+            lines = _OutcomeLines(Payloads("decoded", name), saved.commit_index, out)
+            try:
+                with daemon.open_replica(application, machine, saved) as replica:
+                    replica.expect_digests(saved.entries(), only_newest=False)
+                    for entry in daemon.entries_before(saved, before):
+                        lines.apply(replica, entry, is_shown=not state and entry.index >= (first or 0))
+            except (ApplyFailed, ReplayDiverged) as error:
+                out.flush()
+                if error.__cause__ is not None:
+                    click.echo(safe_text("".join(traceback.format_exception(error.__cause__))), err=True, nl=False)
+                raise CommandFailed(daemon.replay_failure(error, saved), ExitCode.APPLICATION_FAILED) from error
+        if state:
+            _print_state(replica.state, out)
+
+
+def _notes(saved: SavedState, before: int | None, state: bool) -> Iterator[str]:
+    """Yield what the reader has to know about the entries that are going to be applied."""
+    start, last = saved.point.last.index, saved.last_index if before is None else before - 1
+    earlier = f"; --from can go back to entry {saved.earliest_index}" if saved.earliest_index <= start else ""
+    yield f"the replay starts from {f'the snapshot of entry {start}' if start else 'the initial state'}{earlier}"
+    if last == start:
+        yield "there is no entry to apply after that"
+    elif state:
+        yield f"entries {start + 1} to {last} are computed again, so the node's own state may differ from this one"
+    if last > saved.commit_index:
+        yield f"the entries from {saved.commit_index + 1} on may not be committed; they are applied anyway"
+
+
+class _OutcomeLines:
+    """Prints a line for each command and each timer."""
+
+    def __init__(self, payloads: Payloads, commit_index: int, out: Output) -> None:
+        self._payloads = payloads
+        self._commit_index = commit_index
+        self._out = out
+
+    def apply(self, replica: OfflineReplica, entry: Entry, *, is_shown: bool) -> None:
+        """Apply an entry, and print its outcome if it is to be shown, or fails."""
+        caller = replica.caller_of(entry)
+        try:
+            replayed = replica.apply(entry)
+        except ApplyFailed:
+            self._print(entry, caller, "failed", None)
+            raise
+        if replayed is not None and is_shown:
+            self._print(entry, caller, *replayed)
+
+    def _print(self, entry: Entry, caller: str, outcome: str, value: Any) -> None:
+        fields, command = entry_fields(entry, self._payloads)  # decoded again, since apply may have changed its copy
+        fields |= {"committed": entry.index <= self._commit_index, "caller": caller or None, "outcome": outcome}
+        if outcome == "applied":
+            fields["result"], text = plain(value), repr(value)
+        elif isinstance(value, DomainError):
+            reason, message, details = parts_of(value)
+            fields["refusal"] = {"reason": reason, "message": message, "details": plain(details)}
+            text = f"{outcome}, {reason}: {message}"
+        elif value is not None:
+            fields["error"], text = value.code, f"{outcome}, {value}"
+        else:
+            text = outcome
+        what = command if entry.kind == EntryKind.COMMAND else kind_name(entry).upper()
+        by = f" by {printable(caller)}" if caller else ""
+        self._out.put("outcome", fields, f"{entry.index:<9} {at_time(entry.time_ms)}  {what}{by} -> {cut(text)}")
+
+
+def _print_state(state: object, out: Output) -> None:
+    for path, text in _values("state", state):
+        out.put("value", {"path": path, "repr": text}, printable(f"{path} = {text}"))
+
+
+def _values(path: str, value: Any) -> Iterator[tuple[str, str]]:
+    """Yield the path and the text of each innermost value, and of each instance. Equal states give the same texts."""
+    if isinstance(value, set | frozenset) and value:
+        yield from ((f"{path}{{}}", text) for text in sorted(map(_text, value)))
+    elif (first := next(contents(value), None)) is None:
+        yield path, repr(value)
+    elif isinstance(first[0], str) and type(value) not in MAPPINGS:
+        yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
+        for name, item in contents(value):
+            yield from _values(f"{path}.{name}", item)
+    else:
+        for key, item in contents(value):
+            yield from _values(f"{path}[{_text(key)}]", item)
+
+
+def _text(key: Any) -> str:
+    """Return a key or a member of a set as text. Unlike ``repr``, this does not depend on the order of a set."""
+    if isinstance(key, frozenset):
+        return f"{{{', '.join(sorted(map(_text, key)))}}}"
+    if items := [_text(item) for _, item in contents(key)]:
+        return f"{'' if type(key) is tuple else type(key).__name__}({', '.join(items)})"
+    return repr(key)

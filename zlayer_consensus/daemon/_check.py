@@ -1,0 +1,105 @@
+"""Tries an application on saved data, for ``--check``, ``zconsensus check`` and ``restore``. Everything here blocks."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from tempfile import TemporaryDirectory
+
+from ..errors import ApplyFailed, CannotReplay, NoLog, ReplayDiverged
+from ..node import Application, ChangesDiffer, declaration_of
+from ..raft import EntryKind, Membership
+from ..replicated import ClassMachine, ReleaseCheck, StateCopy
+from ..storage import NO_STATE, FunctionStateMachine, IStateMachine, IWorkingDirectory, SavedState, open_history
+from ._application import one_line
+from ._config._model import NodeConfig
+from ._replay import open_replica, replay_failure
+
+
+def check_application(application: Application, config: NodeConfig, cluster_id: bytes) -> ReleaseCheck:
+    """Check an application against a node's settings and its data directory; see :func:`check_state`.
+
+    The data is checked only if all of it is in our files.
+
+    :raises ConfigError: if the initial state is too large.
+    :raises StorageError: if the data directory is damaged, or cannot be read.
+    """
+    declaration_of(application, application.make_machine()).check_config(config.consensus)
+    if config.own_stores:
+        return ReleaseCheck()
+    with ExitStack() as cleanup:
+        try:
+            saved = cleanup.enter_context(open_history(config.data_dir))
+        except NoLog:
+            saved = NO_STATE
+        checks_digest = bool(config.consensus.digest_interval)
+        return check_state(application, saved, cluster_id, checks_digest=checks_digest, node_may_run=True)
+
+
+def check_state(
+    application: Application,
+    saved: SavedState,
+    cluster_id: bytes,
+    *,
+    checks_digest: bool,
+    node_may_run: bool = False,
+    beside: str | None = None,
+) -> ReleaseCheck:
+    """Check an application against saved data, as the start of a node does, and try it on a copy of the data.
+
+    :param cluster_id: the cluster in which it would run.
+    :param checks_digest: whether a state machine has to reproduce the newest digest that the log records.
+    :param node_may_run: if true, a state machine is tried only if it certainly has a state of its own.
+    :param beside: the directory for the copy; None for the temporary one of the system.
+    :raises WrongApplication, VersionTooOld, ClusterTooOld, TypesChanged: if it does not fit the cluster.
+    """
+    machine = application.make_machine()
+    try:
+        _check_declaration(application, machine, saved)
+        if isinstance(machine, ClassMachine):
+            return _try_class(machine, saved, cluster_id, beside)
+        if not saved.last_index:
+            return ReleaseCheck()
+        if node_may_run and not (isinstance(machine, FunctionStateMachine) or IWorkingDirectory.providedBy(machine)):
+            why = f"{type(machine).__qualname__} might share its state with a running node"
+            return ReleaseCheck(replay=f"apply was not tried, because {why}; zconsensus log replay tries it")
+        return _try_machine(application, machine, saved, checks_digest, beside)
+    except CannotReplay as error:
+        return ReleaseCheck(untried=(f"the application was not tried on the data: {error}",))
+
+
+def _check_declaration(application: Application, machine: IStateMachine, saved: SavedState) -> None:
+    declaration = declaration_of(application, machine)
+    memberships = [] if saved.chunks is None else [saved.point.membership]
+    memberships += [Membership.decode(each.payload) for each in saved.entries() if each.kind == EntryKind.CONFIG]
+    if memberships:
+        declaration.check_newest(memberships[-1])
+    for each in memberships:
+        declaration.check_cluster(each)
+
+
+def _try_class(machine: ClassMachine, saved: SavedState, cluster_id: bytes, beside: str | None) -> ReleaseCheck:
+    try:
+        with (
+            TemporaryDirectory(".tmp", "zconsensus-", beside) as directory,
+            closing(StateCopy(machine, directory)) as copy,
+        ):
+            copy.load(saved)
+            return copy.check(cluster_id)
+    except (ValueError, ChangesDiffer) as error:
+        return ReleaseCheck(f"it cannot load the data: {one_line(error)}")
+
+
+def _try_machine(
+    application: Application, machine: IStateMachine, saved: SavedState, checks_digest: bool, beside: str | None
+) -> ReleaseCheck:
+    try:
+        with open_replica(application, machine, saved, beside) as replica:
+            if checks_digest:
+                replica.expect_digests(saved.entries(), only_newest=True)
+            count = sum(replica.apply(entry) is not None for entry in saved.entries())
+    except (ApplyFailed, ReplayDiverged) as error:
+        return ReleaseCheck(f"{replay_failure(error, saved)}; zconsensus log replay shows more")
+    if not count:
+        return ReleaseCheck(replay="apply was not tried, because the data has no command outside a snapshot")
+    entries = f"entries {saved.point.last.index + 1} to {saved.last_index}"
+    return ReleaseCheck(replay=f"{entries} were replayed, and any side effect of apply, such as logging, was repeated")

@@ -1,0 +1,96 @@
+"""Computes the state of a state machine from a data directory or a backup, without a node. Everything here blocks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import takewhile
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from ..errors import ApplyFailed, CannotReplay, ReplayDiverged
+from ..node import Application, OfflineReplica, as_application
+from ..raft import Entry
+from ..storage import IStateMachine, IWorkingDirectory, SavedState, open_history
+
+
+def replay(
+    application: Application[Any, Any, Any],
+    source: str | os.PathLike[str],
+    read: Callable[[Any], Any] | None = None,
+    *,
+    first: int | None = None,
+    before: int | None = None,
+    snapshots: str | os.PathLike[str] | None = None,
+) -> Any:
+    """Return the state of a state machine in a backup or a data directory; see :doc:`/howto/replay`. This blocks.
+
+    It loads a snapshot, and applies the entries after it, **even those that may not be committed**. The result is the
+    state of a ``FunctionStateMachine``, or else the machine.
+
+    :param application: that of the cluster, or a later version of it.
+    :param source: the path of the backup or the directory. It is only read, so its node may be running.
+    :param read: a function that is called with the state; its result is returned instead. A machine with a working
+        directory needs it, because that is deleted afterwards.
+    :param first: the index of an entry from which all are applied. By default, the newest possible snapshot is used.
+    :param before: the index of the entry before which to stop.
+    :param snapshots: the directory of the node's snapshot store, if that is not ``source``.
+    :raises ApplyFailed: if the application raises an exception, which is the ``__cause__``.
+    :raises ReplayDiverged: if the state does not match a digest that the log records.
+    :raises CannotReplay: if the source does not reach an index, the machine waits for a thread, or it is a class.
+    :raises OperationalError: if the source is missing or damaged, or the application does not fit its cluster.
+    """
+    machine = machine_to_replay(application)
+    if read is None and IWorkingDirectory.providedBy(machine):
+        raise TypeError(f"{type(machine).__qualname__} is closed after the replay, so pass a function that reads it")
+    with (
+        open_history(os.fspath(source), first, before, None if snapshots is None else os.fspath(snapshots)) as saved,
+        open_replica(application, machine, saved) as replica,
+    ):
+        replica.expect_digests(saved.entries(), only_newest=False)
+        for entry in entries_before(saved, before):
+            replica.apply(entry)
+        return replica.state if read is None else read(replica.state)
+
+
+def machine_to_replay(application: Application) -> IStateMachine:
+    """Return a new state machine of an application.
+
+    :raises CannotReplay: if the application is a class.
+    """
+    if (found := as_application(application)).description is not None:
+        instead = "its log has the results, which zconsensus log dump --changes shows"
+        raise CannotReplay(f"{found.name} is a class, and only a state machine can be replayed; {instead}")
+    return found.make_machine()
+
+
+@contextmanager
+def open_replica(
+    application: Application, machine: IStateMachine, saved: SavedState, beside: str | None = None
+) -> Iterator[OfflineReplica]:
+    """Yield a replica that has loaded the snapshot. Its working directory, if it needs one, is deleted afterwards.
+
+    :param beside: where that directory is made; None for the temporary directory of the system.
+    """
+    replica = OfflineReplica(application, machine)
+    with ExitStack() as cleanup:
+        if IWorkingDirectory.providedBy(machine):
+            replica.open(os.path.abspath(cleanup.enter_context(TemporaryDirectory(".tmp", "zconsensus-", beside))))
+            cleanup.callback(replica.close)
+        if saved.chunks is not None:
+            replica.load(saved.point, saved.chunks)
+        yield replica
+
+
+def entries_before(saved: SavedState, before: int | None) -> Iterator[Entry]:
+    """Iterate over the saved entries that precede an index; for None, over all."""
+    return takewhile(lambda entry: before is None or entry.index < before, saved.entries())
+
+
+def replay_failure(error: ApplyFailed | ReplayDiverged, saved: SavedState) -> str:
+    """Say why a replay has failed, without the advice for a node that has stopped."""
+    if isinstance(error, ReplayDiverged):
+        return str(error)
+    doubt = " (that entry may not be committed)" if error.index > saved.commit_index else ""
+    return f"the application fails at entry {error.index}, {error.command}: {error.problem}{doubt}"

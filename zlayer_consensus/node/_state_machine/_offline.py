@@ -1,0 +1,182 @@
+"""Applies saved entries to a state machine without a node, but with a node's parts. Everything here blocks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from twisted.internet.task import Clock
+from twisted.logger import Logger, LogPublisher
+
+from ..._access.admission import TimeBudget
+from ..._util.no_reactor import finish
+from ...errors import ApplyFailed, CannotReplay, ConsensusError, ReplayDiverged, StorageError
+from ...raft import ConsensusConfig, Entry, EntryKind, LogId, Membership, SnapshotPoint
+from ...storage import FunctionStateMachine, IStateDigest, IStateMachine, IWorkingDirectory
+from .._application._application import Application
+from .._application._declaration import Declaration
+from .._application._state_changes import CommandApplied, TimerFired
+from .._base._context import ChunkSizes, NodeContext
+from .._base._events import RecentEvents
+from .._base._lifecycle import Lifecycle
+from .._base._local_member import LocalMember
+from .._base._slow_functions import SlowFunctions
+from .._base._workers import workers_for
+from .._execution._replies import Outcome, describe
+from .._state._applied import AppliedState, restore_machine
+from .._state._digest_comparison import RecordedDigest
+from ._applying import MachineApplier
+from ._versions import VersionedDeclaration
+
+
+class Replayed(NamedTuple):
+    """What has come of a command or a timer.
+
+    :param outcome: ``applied`` or ``refused``. If ``apply`` was not called, it is ``repeated`` for a command that its
+        session has applied before, and ``rejected`` for one that its session does not allow.
+    :param value: the result or the error. It may be a part of the state, which the next entry changes.
+    """
+
+    outcome: str
+    value: Any = None
+
+
+class OfflineReplica:
+    """A replica of a state machine that belongs to no node.
+
+    Its methods raise ``ApplyFailed`` for an exception of the application, and ``CannotReplay`` if the machine waits.
+
+    :param machine: a new one of the application.
+    """
+
+    def __init__(self, application: Application, machine: IStateMachine) -> None:
+        self._machine = machine
+        self._declaration = VersionedDeclaration(application, machine)
+        self._node = _context(self._declaration)
+        self._state = AppliedState(machine)
+        # With a subscriber, each outcome has the result as the machine has returned it.
+        self._applier = MachineApplier(self._node, self._state, application.types, [self], lambda _index: None)
+        self._expected: dict[int, bytes] = {}
+        """The recorded digests, by the index of the entry after which the state must have them."""
+
+    @property
+    def state(self) -> Any:
+        """What ``read_state`` gives to its function: the machine, or its plain state."""
+        return self._machine.state if isinstance(self._machine, FunctionStateMachine) else self._machine
+
+    def open(self, directory: str) -> None:
+        """Give an empty directory to a machine that provides ``IWorkingDirectory``."""
+        self._call(self._state.last, "the opening of its files", IWorkingDirectory(self._machine).open, directory)
+
+    def close(self) -> None:
+        """Have such a machine close its files. They are not needed any more, so this does not wait for a thread."""
+        with suppress(CannotReplay):
+            self._call(self._state.last, "the closing of its files", IWorkingDirectory(self._machine).close)
+
+    def load(self, point: SnapshotPoint, chunks: Iterator[bytes]) -> None:
+        """Replace the state with a snapshot.
+
+        :raises WrongApplication, VersionTooOld, TypesChanged: if the application does not fit it.
+        """
+
+        async def next_chunk() -> bytes | None:
+            return next(chunks, None)
+
+        self._declaration.check_cluster(point.membership)
+        sessions = self._call(point.last, "the snapshot", restore_machine, self._node, self._machine, next_chunk)
+        self._state.restore(point, sessions)
+        self._applier.restored()
+
+    def expect_digests(self, entries: Iterable[Entry], *, only_newest: bool) -> None:
+        """Have :meth:`apply` compare the state with the digests that some entries record, if they are of its kind."""
+        for entry in entries:
+            record = RecordedDigest.decode(entry.payload) if entry.kind == EntryKind.DIGEST else None
+            if record is not None and record.kind == self._declaration.digest_kind:
+                if only_newest:
+                    self._expected.clear()
+                self._expected[record.entry] = record.digest
+
+    def caller_of(self, entry: Entry) -> str:
+        """Return the name of the client whose command is to be applied next; empty if the log does not have it."""
+        return self._state.sessions.owner_of(entry.session) or ""
+
+    def apply(self, entry: Entry) -> Replayed | None:
+        """Apply the next entry. Return None unless it is a command, or runs a timer.
+
+        :raises ReplayDiverged: if the state then lacks an expected digest.
+        :raises WrongApplication, VersionTooOld, TypesChanged: if the application does not fit a configuration.
+        """
+        if entry.kind == EntryKind.CONFIG:
+            self._declaration.check_cluster(Membership.decode(entry.payload))
+        try:
+            outcome = self._node.lifecycle.in_own_context(self._apply, entry)
+        except ApplyFailed as error:
+            if isinstance(error.__cause__, KeyboardInterrupt):  # which is no fault of the application
+                raise error.__cause__ from None
+            raise
+        self._state.advance(entry, outcome.has_changed, 0.0)
+        if (recorded := self._expected.get(entry.index)) is not None:
+            own = self._call(entry.id, "the digest of the state", self._digest)
+            if own != recorded:
+                raise ReplayDiverged(entry.index, own, recorded)
+        return _replayed(outcome)
+
+    def _apply(self, entry: Entry) -> Outcome:
+        if entry.kind == EntryKind.COMMAND:
+            return self._applier.command(entry)
+        outcomes: Iterable[Outcome] = finish(self._applier.other(entry))
+        [outcome] = outcomes
+        return outcome
+
+    def _digest(self) -> object:
+        if isinstance(self._machine, FunctionStateMachine) and not IStateDigest.providedBy(self._machine):
+            return b"".join(self._machine.digest_steps())
+        return IStateDigest(self._machine).state_digest()
+
+    def _call(self, at: LogId, what: str, function: Callable[..., object], *arguments: object) -> Any:
+        """Call a function that runs code of the application, and may be asynchronous; return its result."""
+        try:
+            return self._node.lifecycle.in_own_context(lambda: finish(function(*arguments)))
+        except (CannotReplay, StorageError):
+            raise
+        except Exception as error:  # the application may raise anything
+            raise ApplyFailed(at.index, at.term, what, describe(error)) from error
+
+
+def _replayed(outcome: Outcome) -> Replayed | None:
+    match outcome.changes:
+        case [CommandApplied(error=None, result=result) | TimerFired(result=result)]:
+            return Replayed("applied", result)
+        case [CommandApplied(error=error)]:
+            return Replayed("refused", error)
+    if outcome.entry.kind != EntryKind.COMMAND:
+        return None
+    return Replayed("rejected", outcome.value) if isinstance(outcome.value, ConsensusError) else Replayed("repeated")
+
+
+def _context(declaration: Declaration) -> NodeContext:
+    """Return the context of a node that logs nothing. Its clock stands still, so no work is divided into slices."""
+
+    async def nothing() -> None:
+        pass
+
+    me, config, clock = LocalMember(0, "", "", "", ""), ConsensusConfig(), Clock()
+    log = Logger(observer=LogPublisher())
+    lifecycle = Lifecycle(me, clock, log, start=nothing, leave=nothing, halt=lambda: None, close=nothing)
+    lifecycle.started()
+    return NodeContext(
+        me=me,
+        lifecycle=lifecycle,
+        config=config,
+        clock=lifecycle.clock,
+        budget=TimeBudget(clock),
+        wall_clock=clock.seconds,
+        processor_clock=clock.seconds,
+        log=log,
+        events=RecentEvents(),
+        chunk_sizes=ChunkSizes(),
+        declaration=declaration,
+        make_worker=workers_for(clock),
+        slow_functions=SlowFunctions(lifecycle, config),
+    )

@@ -1,0 +1,169 @@
+"""Opens the snapshot and the entries from which a state can be computed, in a backup or in a data directory.
+
+The node of a directory may be running, and nothing is written there. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from io import BufferedReader
+from itertools import chain
+from typing import Final, TypeVar
+
+from ..errors import CannotReplay, StorageCorrupt, StorageError, StorageFailed
+from ..raft import Entry
+from ._consistency import check_owner, log_needs_reset
+from ._files import RealFileSystem
+from ._log.index import LogIndex
+from ._log.scan import walk_entries
+from ._offline.backup import LOG_START, BackupDamage, BackupFile, SavedState
+from ._offline.inspect_log import examine_log, start_of
+from ._offline.inspect_snapshots import list_snapshots
+from ._own_stores import own_stores
+from ._snapshots.parts import BLOCK_BYTES, PartsReader
+
+_T = TypeVar("_T")
+_RETRIES, _RETRY_SECONDS = 10, 0.1
+"""A running node changes its files one after the other, so for a moment they can look damaged."""
+_MAX_OPEN_FILES: Final = 128
+"""That is 2 GiB of snapshot and log, and half of the descriptors that a process gets on macOS."""
+
+
+@contextmanager
+def open_history(
+    path: str, first: int | None = None, before: int | None = None, snapshots: str | None = None
+) -> Iterator[SavedState]:
+    """Yield the newest snapshot from which two indexes can be reached, and all entries after it, committed or not.
+
+    :param path: a backup or a data directory.
+    :param first: an entry that has to follow the snapshot.
+    :param before: an entry before which the state is needed.
+    :param snapshots: the directory of the node's snapshot store, if that is another one.
+    :raises CannotReplay: if an index cannot be reached, or the node has stores of its own.
+    :raises NoLog: if there is no log.
+    :raises StorageError: if the data is damaged, or cannot be read.
+    """
+    wanted = [each for each in (first, before) if each is not None]
+    with ExitStack() as cleanup:
+        if os.path.isfile(path):
+            saved = _of_backup(cleanup.enter_context(open(path, "rb")))
+        elif stores := own_stores(path):
+            raise CannotReplay(f"the node of {path} keeps data in {' and '.join(stores.values())}; replay a backup")
+        else:
+            files = cleanup.enter_context(closing(_OpenFiles()))
+            saved = _of_running_node(files, path, snapshots or path, min(wanted, default=None))
+        for index in wanted:
+            if index < saved.earliest_index:
+                earliest = f"the earliest entry that a replay can reach is {saved.earliest_index}"
+                raise CannotReplay(f"{path} does not go back to entry {index}; {earliest}")
+            if index > saved.last_index + 1:
+                raise CannotReplay(f"{path} does not reach entry {index}; it ends with entry {saved.last_index}")
+        yield saved
+
+
+def _of_backup(file: BufferedReader) -> SavedState:
+    try:
+        backup = BackupFile(file)
+        backup.verify()
+    except BackupDamage as error:
+        raise StorageCorrupt(file.name, 0, str(error)) from error
+    return backup.state()
+
+
+class _OpenFiles(RealFileSystem):
+    """Keeps some files open, so that they can be read even after their node has deleted them."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._descriptors: dict[str, int] = {}
+
+    def keep_open(self, paths: list[str]) -> None:
+        """Open files, given in the order in which they will be read. Of too many, the first ones are left out."""
+        for path in paths[-_MAX_OPEN_FILES:]:
+            try:
+                self._descriptors[path] = os.open(path, os.O_RDONLY)
+            except OSError as error:
+                self.close()
+                raise StorageFailed("read", path, error.strerror or str(error)) from error
+
+    def read(self, path: str, offset: int, size: int) -> bytes:
+        if path in self._descriptors:
+            with suppress(OSError):  # the second attempt reports it
+                return os.pread(self._descriptors[path], size, offset)
+        return super().read(path, offset, size)
+
+    def size(self, path: str) -> int:
+        return os.fstat(self._descriptors[path]).st_size if path in self._descriptors else super().size(path)
+
+    def exists(self, path: str) -> bool:
+        return path in self._descriptors or super().exists(path)
+
+    def close(self) -> None:
+        while self._descriptors:
+            os.close(self._descriptors.popitem()[1])
+
+
+def _of_running_node(files: _OpenFiles, directory: str, snapshots: str, wanted: int | None) -> SavedState:
+    for _ in range(_RETRIES):
+        with suppress(StorageError):
+            return _of_directory(files, directory, snapshots, wanted)
+        time.sleep(_RETRY_SECONDS)
+    return _of_directory(files, directory, snapshots, wanted)
+
+
+def _of_directory(files: _OpenFiles, directory: str, snapshots: str, wanted: int | None) -> SavedState:
+    """Check a directory as the start of its node does, and choose the snapshot.
+
+    :param wanted: an entry that should follow the snapshot. If that is impossible, the oldest usable one is chosen.
+    """
+    found, _ = list_snapshots(files, snapshots)  # first, because the log always reaches a snapshot that was published
+    identity, findings = examine_log(files, directory)
+    log = findings.index
+    if found and found[-1].damage is not None:
+        raise found[-1].damage
+    if log.purged.index and not files.exists(f"{snapshots}/snap"):
+        raise CannotReplay(f"{snapshots} has no directory snap; name the directory of the node's snapshot store")
+    newest = found[-1].manifest if found else None
+    check_owner(identity, newest)
+    # The snapshots by their index, where None stands for the initial state.
+    usable = {0: None} | {each.manifest.point.last.index: each for each in found if each.manifest is not None}
+    oldest, last = _oldest_entry(log), log.last.index
+    if log_needs_reset(start_of(log), newest, f"{directory}/wal"):  # the leader's snapshot has replaced this log
+        oldest, last = max(usable) + 1, max(usable)
+    starts = sorted(index for index in usable if index + 1 >= oldest)
+    start = max((index for index in starts if wanted is None or index < wanted), default=starts[0])
+    point, chunks, parts = LOG_START, None, []
+    if (snapshot := usable[start]) is not None and (manifest := snapshot.manifest) is not None:
+        reader = PartsReader(files, snapshot.path, manifest, BLOCK_BYTES)
+        point, chunks = manifest.point, _unless_deleted(chain.from_iterable(iter(reader.chunks, [])))
+        parts = [f"{snapshot.path}/{part}" for part in range(len(manifest.parts))]
+    files.keep_open(parts + [each.path for each in log.segments if each.last > start])
+
+    def entries() -> Iterator[Entry]:
+        return _unless_deleted(walk_entries(files, log, start + 1, last))
+
+    return SavedState(point, chunks, entries, last, max(min(log.committed, last), starts[-1]), starts[0] + 1)
+
+
+def _oldest_entry(log: LogIndex) -> int:
+    """Return the index from which a log can be read. A purged entry can be read as long as its segment exists."""
+    index = log.last.index + 1
+    while (segment := log.find(index - 1)) is not None:
+        index = segment.first
+    return index
+
+
+def _unless_deleted(items: Iterator[_T]) -> Iterator[_T]:
+    """Yield what is read from files, and do not take a deleted one for damage.
+
+    Not every file may be open. And on a full disk, a node uses the file of a purged segment again.
+    """
+    try:
+        yield from items
+    except (StorageCorrupt, StorageFailed) as error:
+        if os.path.exists(error.path):
+            raise
+        raise CannotReplay(f"the running node has deleted {error.path} meanwhile; try again") from error
