@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import tempfile
+from select import select
 from typing import Any, cast
 
 from twisted.internet import reactor as _reactor
+from twisted.internet import tcp
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import TestCase
@@ -52,6 +54,26 @@ class RelayedTestCase(TestCase):
 
     def call(self, name: str, timeout: float = 1.0) -> Deferred[RpcReply]:
         return self.network.call(self.relay.address, ENVELOPE, REQUESTS[name], timeout)
+
+
+class EarlySendingTests(RelayedTestCase):
+    """A node goes on to apply entries in the turn in which it has sent a message. Its peer should not wait for that."""
+
+    def assert_data_arrives_without_a_turn(self) -> None:
+        connections = [each for each in reactor.getReaders() if isinstance(each, tcp.Connection)]
+        self.assertTrue(select(connections, [], [], 10)[0])
+
+    async def test_request_and_reply_are_sent_before_the_turn_ends(self) -> None:
+        await self.call("append")
+        await deferLater(reactor, 0)
+        self.service.hold()
+        call = self.call("append")
+        self.assert_data_arrives_without_a_turn()
+        await self.service.holds(1)
+        await deferLater(reactor, 0)
+        self.service.held[0][1].callback(REPLIES["append"])
+        self.assert_data_arrives_without_a_turn()
+        self.assertEqual(await call, REPLIES["append"])
 
 
 class SilentlyDroppedConnectionTests(RelayedTestCase):
