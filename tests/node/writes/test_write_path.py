@@ -1,14 +1,17 @@
 """What the nodes write and send for a command, and in which order."""
 
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, ClassVar
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster, NodeTestCase, parts
 from tests.kits.simulated_nodes.slow_states import run_by_turns
 from tests.kits.storage.executor import HeldExecutor
 from tests.kits.turns import turn
+from zlayer_consensus import declare_raft_types
+from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
 from zlayer_consensus.storage import MemStateMachine
@@ -139,6 +142,47 @@ class ResultTests(SynchronousTestCase):
             call()
         run_by_turns(self.cluster.clock, lambda: len(ended) == 500)
         self.assertEqual((ended, leader.machine.state[3:]), (made, made))
+
+
+@dataclass
+class Noted:
+    """A command whose constructor is code of the application."""
+
+    number: int
+    events: ClassVar[list[tuple[str, int]]] = []
+
+    def __post_init__(self) -> None:
+        self.events.append(("decoded", self.number))
+
+
+class DecodingTests(SynchronousTestCase):
+    """A node decodes some commands ahead of their turn, which the application must not be able to notice."""
+
+    def test_commands_before_one_that_does_not_decode_are_applied_and_the_node_stops_at_its_entry(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.make_machine = lambda: MemStateMachine([], append_then_check)
+        node = cluster.bootstrap(1)
+        cluster.result(node.propose("session"))
+        first, decode = node.metrics().last_applied, node._types.decode_request
+        self.patch(node._types, "decode_request", lambda data: 1 / 0 if b"bad" in data else decode(data))
+        calls = [node.propose(command) for command in ("a", None, "bad", "c")]
+        self.assertEqual([cluster.result(call) for call in calls[:2]], [2, 3])
+        for call in calls[2:]:
+            cluster.error(call, OutcomeUnknown)
+        cause: Any = cluster.result(node.when_stopped())
+        self.assertEqual((cause.index, node.machine.state), (first + 3, ["session", "a", None]))
+        self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
+
+    def test_constructor_of_the_application_runs_only_in_the_turn_of_its_command(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.types = declare_raft_types(Noted, None)
+        cluster.make_machine = lambda: MemStateMachine([], lambda _, one: Noted.events.append(("applied", one.number)))
+        node = cluster.bootstrap(1)
+        cluster.result(node.propose(Noted(0)))
+        calls = [node.propose(Noted(number)) for number in range(3)]
+        Noted.events.clear()
+        cluster.result(gatherResults(calls))
+        self.assertEqual(Noted.events, [(what, number) for number in range(3) for what in ("decoded", "applied")])
 
 
 class FollowerTests(SynchronousTestCase):
