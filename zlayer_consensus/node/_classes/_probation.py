@@ -1,4 +1,20 @@
-"""Probation: the leader decides whether a new release has passed or failed, and has the log record that."""
+"""Probation: the leader tries out a new release of the application, and records in the log whether it passes or fails.
+
+This module uses the following terms. "Releases" in ``docs/internals/evaluation.rst`` has the complete rules.
+
+- A *release* is one version of the code of a replicated class. During a deploy, members have different releases.
+- Commands run only at the leader. The *leading* release is the one that the state records as running them. A leader
+  with another release first *takes over*: it runs its migrations, and records its release as the leading one.
+- A *handover* is a transfer of leadership to a member with a better release, usually a newer one.
+- A new release is *on probation* at first. It *passes* when it has led for ``probation`` seconds, or when all voters
+  have it. It *fails* if its methods raise unexpected exceptions too often, or if it repeatedly loses the leadership.
+  Members with other releases are then preferred as the leader.
+- A *trial* is the record of a release that is on probation or has failed. A release that has passed has no trial.
+- The *share* of a method is the fraction of its calls that have failed. A new release is measured against the shares of
+  the releases that have passed, so that it is not blamed for old bugs.
+- A release is *stale* if it has never led, and lacks a migration of the leading release. It is presumably older code.
+- The *verdicts* are the part of the replicated state that has the trials, the shares, and the list of stale releases.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +37,18 @@ from .._execution._runner import still_running_error
 from ._failure_shares import AT_ONE_MEMBER, LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 
 _MAX_HANDOVERS: Final = 3
+"""A release fails if it was given the leadership this many times, and has lost it each time before it passed."""
 _KEPT_TRIALS: Final = 50
+"""The maximum number of trials, and of stale releases, that the verdicts keep. The oldest are dropped."""
 _SHARES_SECONDS: Final = 2.0
-"""The least time between two entries that record shares. Commands wait for each."""
+"""The minimum time between two updates of the shares in the log. It is limited because commands wait for each
+update."""
 
 
 class Probation(Part):
-    """Counts the failures of this member's release, and at the leader judges releases.
+    """Counts how often the methods of this member's release fail. At the leader, it also decides on the verdicts.
+
+    This class appends nothing itself. It offers its decisions as :attr:`verdict`, which ``_takeover`` appends.
 
     :param changed: called when there is a new :attr:`verdict`.
     """
@@ -44,22 +65,28 @@ class Probation(Part):
         self._machine = machine
         self._changed = changed
         self._decided = 0, Verdicts({}, {})
-        """The term of the latest decision, and what the state should have."""
+        """The term in which this member last changed the verdicts as the leader, and the verdicts that it decided
+        on."""
         self._announced = 0, ""
-        """The term and the release of the handover that was counted last, until it starts."""
+        """The term and the target release's id of a handover that was counted in the release's trial, but has not
+        started yet. It keeps :meth:`may_hand_over` from counting the same handover twice."""
         self._ends: tuple[int, float] | None = None
-        """The term in which this member leads on probation, and when that is over."""
+        """The term in which this member leads with a release on probation, and the time at which the probation ends."""
         self._shares: Mapping[str, Sample] = {}
-        """Those of the releases that have passed, as of the last :meth:`review`."""
+        """The shares of the releases that have passed, by method, as of the last :meth:`review`."""
         self._shares_recorded_at = -inf
         self._calls, self._failures = Counter[str](), Counter[str]()
-        """Those that have run at this member, by method."""
+        """How many calls of each method have run at this member, and how many of them have failed."""
         self.is_counting = False
-        """Whether this member's release leads. Otherwise its queries may fail because of what another one writes."""
+        """Whether calls are counted, which they are while this member's release is the leading one. At other times, a
+        query may fail through no fault of this release, because of data that another release has written."""
 
     @property
     def verdict(self) -> Verdicts | None:
-        """What this leader has to record before any further command."""
+        """The verdicts that this leader has decided on, if the applied state does not have them yet; otherwise None.
+
+        The leader has to append them to the log before it runs any further command.
+        """
         term, decided = self._decided
         return decided if term == self._core.term and self._core.leads and decided != self._machine.verdicts() else None
 
@@ -72,7 +99,10 @@ class Probation(Part):
             self._changed()
 
     def _decide(self, release_id: str, trial: Trial | None) -> None:
-        """Replace the trial of a release, or with None let it pass; unless another such decision is not applied yet."""
+        """Decide on a new trial for a release. With None, remove its trial, which means that the release has passed.
+
+        This does nothing while an earlier change of the trials has not been applied yet.
+        """
         latest = self._latest()
         if latest.trials == self._machine.verdicts().trials:
             rows = [row for row in latest.trials.items() if row[0] != release_id]
@@ -85,11 +115,18 @@ class Probation(Part):
     # Handovers
 
     def may_hand_over(self, target: ReleaseStatus) -> bool:
-        """Return whether the lead may go to a release now. If that is still to be judged, the log has to count this."""
+        """Return whether leadership may be transferred now to a member that has the release ``target``.
+
+        A handover to a release that has neither passed nor failed is first counted in the log. That way, a release that
+        crashes whenever it leads fails after ``_MAX_HANDOVERS`` handovers, instead of getting them forever. While the
+        verdicts have to be updated first, this method returns False, and the caller asks again later.
+        """
         own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
         gives_way = self.seconds_left() is not None and 0 < own.number < target.number
         if gives_way and self._machine.verdicts().trials[own.id].handovers:
-            self._decide(own.id, Trial(0))  # it has kept the lead for as long as a later release was away
+            # This member's release is on probation, and gives way to a later release that has returned. It has not lost
+            # the leadership through a fault, so reset its count of handovers first.
+            self._decide(own.id, Trial(0))
             return False
         is_judged = bool(target.number if trial is None else trial.failure)
         if is_judged or target.skips_probation or target.id == own.id or not own.leading:
@@ -109,10 +146,13 @@ class Probation(Part):
     # This member's release
 
     def review(self, voters: Mapping[int, ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
-        """Start or end the probation of this member's release. Call this regularly while it is the best leader.
+        """Start or end the probation of this member's release, and update the shares and the list of stale releases.
 
-        :param voters: the release of each other voter; None if that has not responded.
-        :param learners: the releases of those that have responded. Their queries may be forwarded to a new release.
+        Call this regularly while this member leads, and has found no better voter to hand over to.
+
+        :param voters: the release of each other voter, by node id; None for a voter that has not responded.
+        :param learners: the releases of the learners that have responded. Their failures count towards the shares,
+            because their queries may later be forwarded to a leader with a new release.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         others = [each for each in voters.values() if each is None or each.id != own.id]
@@ -124,21 +164,30 @@ class Probation(Part):
         elif not own.is_on_probation:
             has_fallback = any(each is None or not each.unfit for each in others)
             if has_fallback and own.leading and not own.number and not own.failure:
-                self._decide(own.id, Trial(1))  # it has won an election, so nobody has recorded a handover
-        elif self.seconds_left() is None or own.number != own.leading:  # its migrations do not count
+                # This member became the leader by an election, so no earlier leader has started the release's trial.
+                self._decide(own.id, Trial(1))
+        elif self.seconds_left() is None or own.number != own.leading:  # restart the period until it has taken over
             self._ends = term, now + self._config.probation
         elif not self.seconds_left():
             self._decide(own.id, None)
 
     def _mark_stale(self, release_id: str, is_stale: bool) -> None:
-        """Without the mark, a stale release would be the newest once it has taken over."""
+        """Add a release to the list of stale releases in the verdicts, or remove it from that list.
+
+        A stale release may have to take over, for example while all members with newer code are down. Releases are
+        ranked by the order in which they first led, so it would then count as the newest, and would keep the leadership
+        when those members return. A release on the list keeps its low rank instead.
+        """
         latest = self._latest()
         if is_stale != (release_id in latest.stale):
             stale = [each for each in latest.stale if each != release_id] + [release_id] * is_stale
             self._record(latest._replace(stale=tuple(stale[-_KEPT_TRIALS:])))
 
     def seconds_left(self) -> float | None:
-        """Return for how long this member still leads on probation; None if it does not."""
+        """Return the seconds until the probation of this leader's release ends, or 0 if the time is up.
+
+        The result is None unless this member leads, and its release is on probation.
+        """
         core = self._core
         if self._ends is None or not core.leads or core.term != self._ends[0] or not self._own().is_on_probation:
             return None
@@ -148,7 +197,12 @@ class Probation(Part):
     # Failures
 
     def count(self, method: str, error: BaseException | None) -> None:
-        """Count a call that has run at this member. A release on probation fails if that does so too often."""
+        """Count a call of ``method`` that has run at this member, and has raised ``error``, or None if it has returned.
+
+        A ``DomainError`` is a deliberate refusal, and counts as a success. A call whose error is not the release's
+        fault is not counted at all. If this member leads on probation, and the method fails too often, the release
+        fails.
+        """
         if not self.is_counting:
             return
         if error is None or isinstance(error, DomainError):
@@ -168,34 +222,55 @@ class Probation(Part):
             self._failures[method] //= 2
 
     def count_timer(self, method: str, call: bytes, error: BaseException | None) -> None:
-        """Count the first attempt of a stored call, unless the former release could not have decoded it either."""
+        """Count the first attempt of a call that was stored in the state to run later, such as a timer.
+
+        If this release cannot decode the call, that counts as a failure only if the previous release would have
+        accepted the call.
+        """
         if not isinstance(error, UnknownCall) or self._machine.was_accepted(method, call, is_query=False):
             self.count(method, error)
 
     def _is_at_fault(self, method: str, error: BaseException) -> bool:
-        """Return whether the release's own code is the cause."""
+        """Return whether an error counts against the release.
+
+        Errors of the toolkit's own methods do not count, and neither do a full disk or an exceeded limit of size.
+        """
         if method.startswith(OWN_PREFIX):
             return False
         if type(error) is TimeoutError and describe(error) == describe(still_running_error()):
-            return self._failures[method] == self._calls[method]  # it has not run, but no call has worked yet
+            # This call was not started, because an earlier call of the method still hangs. That counts only if no call
+            # of the method has succeeded yet.
+            return self._failures[method] == self._calls[method]
         return not (isinstance(error, ChangesTooLarge | StorageFull) or is_too_large(error))
 
     def unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
-        """Count a call that this release cannot decode; see :meth:`IEvaluatingMachine.was_accepted`."""
+        """Count a call that this release cannot decode as a failure, if the previous release would have accepted it.
+
+        Such a call shows that the release breaks existing clients. It counts only while this member leads on probation.
+        """
         if self.seconds_left() is not None and self._machine.was_accepted(method, call, is_query):
             self.count(method, UnknownCall(method, "the former release has accepted it"))
 
     def with_shares(self, own: ReleaseStatus) -> ReleaseStatus:
-        """Add this member's counts to its status, for the methods where they matter."""
+        """Return this member's status ``own`` with its failure shares and its numbers of calls filled in.
+
+        A share is included only if it exceeds ``LEAST_SHARE``. The number of calls is included for these methods, and
+        for the methods that have a share in the verdicts.
+        """
         shares = {name: round(count / self._calls[name], 3) for name, count in self._failures.items() if count}
         shares = {name: share for name, share in shares.items() if share > LEAST_SHARE}
         calls = {name: self._calls[name] for name in (*shares, *self._machine.verdicts().shares) if self._calls[name]}
         return replace(own, failure_shares=shares, recent_calls=calls)
 
     def _update_shares(self, voters: list[ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
-        """Have the state record what the members have counted, since a deploy restarts them."""
+        """Combine the counts of the members whose releases have passed, and record the shares in the verdicts.
+
+        The shares have to be in the replicated state, because members keep their counts only in memory, and lose them
+        when a deploy restarts them.
+        """
         latest, now = self._latest(), self._clock.seconds()
-        # A learner may report the number of a release that it only resembles.
+        # A release gets its number when it first leads. But a learner whose release has never led may report the number
+        # of a similar release (see ``ReleaseStatus.resembles``), which does not count.
         have_led = [each for each in voters + learners if each and each.number not in (0, each.resembles)]
         passed = [each for each in have_led if each.id not in latest.trials]
         self._shares = updated_shares(latest.shares, passed, all(each in passed for each in voters))

@@ -1,7 +1,12 @@
-"""The applied state: sessions, digests, and the disk space that it needs.
+"""The state that results from applying the log, and the parts that protect it.
 
-- ``_applied``, ``_recovery``, ``_pauses``: the state, its recovery at the start, and keeping it still.
-- ``_sessions``: lets each command take effect once, and in its order.
-- ``_digests``, ``_digest_comparison``: find members that differ.
-- ``_disk_space``: disk space.
+- ``_applied``: the state machine together with the applied index, and how both are loaded from a snapshot.
+- ``_recovery``: opens the log and the snapshots when the node starts.
+- ``_pauses``: lets other parts stop the applying of entries for a while.
+- ``_sessions``: client sessions, which keep a repeated command from being applied twice.
+- ``_digests``, ``_digest_comparison``: compare hashes of the members' states, to find members that differ.
+- ``_disk_space``: watches the free disk space, and frees space when it runs out.
+
+The docstring of the package ``_writes`` defines the terms *core*, *processor*, *class*, *turn* and *slice*. Ids such as
+H-80 refer to ``docs/internals/hazards.rst``.
 """

@@ -1,6 +1,7 @@
-"""Pure functions that compare the digests which members report (J-92).
+"""Pure functions that compare the digests which the members report, to find states that have diverged (J-92).
 
-Digests of different kinds are neither compared nor counted together.
+A *digest* is a hash of a member's state after a particular entry. Its *kind* names the algorithm that computed it.
+Digests of different kinds, as members may have during an upgrade, are never compared or counted together.
 """
 
 from __future__ import annotations
@@ -14,15 +15,22 @@ from ...network import DigestAt, DigestReply
 from ...raft import Membership, has_quorum
 
 FAILED = b""
-"""Stands for a digest that could not be taken. Without it, the upgrade that repairs the fault could never finish."""
+"""What a member reports in place of a digest that it could not compute, for example because the application raised.
+
+An upgrade finishes only after every member has reported a digest. If members whose hashing fails reported nothing, the
+upgrade that repairs the hashing could never finish.
+"""
 _HEAD = Struct("<QB")
-"""The index, and the length of the digest. The digest follows, and then the kind in UTF-8."""
+"""The start of an encoded :class:`RecordedDigest`: the index of the entry, and the length of the digest. It is followed
+by the digest, and then by the kind in UTF-8."""
 
 
 class RecordedDigest(NamedTuple):
-    """The digest that the state of every voter had after an entry. A ``DIGEST`` entry with a payload records it.
+    """A digest that all voters had after the entry with the index ``entry``.
 
-    It describes a committed entry, so it is true even if the record is never committed itself.
+    The leader stores it in the log, as the payload of a later ``DIGEST`` entry. A node that replays its log can then
+    check its state against it. The entry that it describes was already committed, so the record is valid even if the
+    ``DIGEST`` entry that carries it is never committed.
     """
 
     entry: int
@@ -30,7 +38,7 @@ class RecordedDigest(NamedTuple):
     digest: bytes
 
     def encode(self) -> bytes:
-        """Return the payload of the record."""
+        """Return this record as the payload of a ``DIGEST`` entry."""
         return _HEAD.pack(self.entry, len(self.digest)) + self.digest + self.kind.encode()
 
     @classmethod
@@ -44,9 +52,11 @@ class RecordedDigest(NamedTuple):
 
 
 def majority_digests(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> dict[int, bytes]:
-    """Return, by index, the digests that a majority of the voters has; in a joint configuration, of each half.
+    """Return the digests of ``kind`` that a majority of the voters has reported, by the index of their entries.
 
-    :param reports: by node id.
+    In a joint configuration, a digest needs a majority of both the old and the new voters.
+
+    :param reports: the report of each member, by node id.
     """
     holders: defaultdict[tuple[int, bytes], set[int]] = defaultdict(set)
     for node_id, report in reports.items():
@@ -61,9 +71,9 @@ def majority_digests(membership: Membership, kind: str, reports: Mapping[int, Di
 
 
 def unanimous_digest(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> DigestAt | None:
-    """Return the newest digest that every voter has reported, or None.
+    """Return the newest digest of ``kind`` that every voter has reported for the same entry, or None if there is none.
 
-    :param reports: by node id.
+    :param reports: the report of each member, by node id.
     """
     voters = [reports.get(node_id) for node_id in membership.all_voters]
     each = [set(report.digests) if report is not None and report.kind == kind else set() for report in voters]
@@ -78,11 +88,13 @@ def describe_difference(
 ) -> str:
     """Describe the newest entry after which members have different digests; return an empty string if there is none.
 
-    Only the newest digest of each member counts, because older ones may differ where newer ones agree. All of the
-    leader's count, so that members that lag are compared, too.
+    An example is "node 3 differs from node 1 and node 2 after entry 120 (digests: ...)".
 
-    :param reports, names: by node id.
-    :param explain: says in which part of the state two of the leader's kind of digests differ.
+    Only the newest digest of each member is compared, because a member that differed earlier may agree again. The
+    exception is the member ``leader_id``: all its digests are used, so that a member that lags can be compared with it.
+
+    :param reports, names: the report and the name of each member, by node id.
+    :param explain: takes two digests of the kind that ``leader_id`` has, and names the parts of the state that differ.
     """
     digests: defaultdict[tuple[int, str], dict[int, bytes]] = defaultdict(dict)
     for node_id, report in sorted(reports.items()):

@@ -1,12 +1,16 @@
-"""Compares the states of the members by their digests (J-92, H-80).
+"""Detects members whose states have diverged, by comparing *digests*, which are hashes of the state (J-92, H-80).
 
-The leader appends a ``DIGEST`` entry now and then, and every member takes a digest of its state at that entry. The
-leader collects them all. While they differ, it raises an alarm, and the feature levels do not rise.
+From time to time, the leader appends a *request*: a ``DIGEST`` entry without a payload. Every member computes a digest
+of its state when it applies that entry, and the leader collects the digests. While they differ, the leader reports an
+alarm, and does not raise the *feature levels*. These are the versions of the toolkit and of the application at which
+the cluster works; raising them is the last step of an upgrade.
 
-Every member also asks the others itself whether a majority has its digest, so that it relies on nobody's claim. If a
-majority has another, it stops only if its state machine asks for that: during an upgrade, the majority may be wrong.
+Each member also collects the others' digests itself, so it does not have to trust the leader's verdict. If a majority
+has a different digest, the member stops only if its state machine provides ``IStopsIfDiverged``. Stopping is not the
+default, because during an upgrade the majority may be the side that is wrong.
 
-The leader records in the log the digests that all voters have, so that a later replay can be checked.
+When all voters have the same digest, the leader appends a *record*: a ``DIGEST`` entry with that digest as its payload.
+After a restart, a node *replays* the entries that were already in its log, and can check the result against a record.
 """
 
 from __future__ import annotations
@@ -31,20 +35,24 @@ from ._digest_comparison import FAILED, RecordedDigest, describe_difference, maj
 
 _POLL_SECONDS = 0.25
 _FRESH_SECONDS = 2.0
-"""For so long after its own digest, a member keeps asking for the others'. Later ones wait for the next interval."""
+"""For this many seconds after it has computed a digest, a member keeps asking the others for theirs until it has enough
+of them. Digests that take longer are collected after the next ``digest_interval``."""
 _REST_FACTOR = 100
-"""After a digest, the leader asks for no other for this many times as long as it took."""
+"""After the leader has computed a digest, it waits this many times as long as that took before it requests another. For
+example, a digest that took 0.5 s is followed by a pause of at least 50 s."""
 _URGENT_REST_FACTOR, _URGENT_REST_SECONDS = 4, 0.5
-"""The same while a rise of the feature levels waits, and the shortest rest then."""
+"""When a digest is needed soon, for example to raise the feature levels, ``_URGENT_REST_FACTOR`` replaces
+``_REST_FACTOR``. While the feature levels wait to be raised, the pause is also at least ``_URGENT_REST_SECONDS``."""
 _SKIP_FACTOR = 2
-"""A member ignores ``DIGEST`` entries for this many times as long as its last digest took, so that it can catch up."""
+"""After a member has computed a digest, it ignores requests for this many times as long as that took. Otherwise a
+member that lags could spend all its time on hashing, and never catch up."""
 _HASHING, _COMPARING = "hashing the state", "comparing digests"
 
 
 class Digests(Part):
-    """Takes digests at ``DIGEST`` entries, which the leader appends, and compares them with the other members'.
+    """Computes a digest of the state when the leader requests one, and compares it with the other members' digests.
 
-    :param digest: that of the processor.
+    :param digest: ``CommandProcessor.digest``, which returns the digest of the present state, or a Deferred for it.
     """
 
     def __init__(
@@ -66,68 +74,82 @@ class Digests(Part):
         self._kind = node.declaration.digest_kind
         self._enabled = bool(self._kind and node.config.digest_interval)
         self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
-        """The latest digests. The older ones are compared with those of members that lag."""
+        """This node's latest digests, oldest first. The older ones are kept for comparison with members that lag."""
         self._entry = 0
-        """The index of the last request for a digest that was applied to this state."""
+        """The index of the last applied entry that requested a digest; 0 if there was none since :meth:`forget`."""
         self._recorded = 0
-        """The index that the last applied record describes."""
+        """The index of the entry whose digest was last recorded in the log, as far as this node has applied the log."""
         self.members_differ = False
         """Whether this node has seen members differ, and has not seen them agree since."""
         self._hashing: Deferred[None] | None = None
         self._hashing_at = 0
-        """The entry whose digest that is, or 0. Later entries are applied meanwhile."""
+        """The index of the entry whose digest is being computed now, or 0. Later entries can be applied meanwhile."""
         self._cost = 0.0
-        """Seconds that the last digest took: processor time if the node has hashed the state itself."""
+        """The seconds that the last digest took: CPU time if the node has encoded and hashed the state itself, and
+        elapsed time if the state machine has computed the digest."""
         self._hashed_at = float("-inf")
-        """When it was complete."""
+        """The time at which the last digest was finished."""
         self._agreed = 0
-        """The newest index at which a majority is known to have this node's digest."""
+        """The newest index at which a majority of the voters is known to have had the same digest as this node."""
         self._replayed = core.last.index
-        """The entries up to here are from before the start. The others' digests for them may be long gone."""
+        """The index at which the replay ends: the last entry that was in the log when this node started, or the entry
+        that added this node. Requests up to it are ignored, since the others may have dropped those digests long
+        ago."""
         self._has_joined = core.last.index > 0
-        # As the leader.
+        # The following attributes are for the leader's part of the comparison.
         self._appended = 0, 0
         """Term and index of the last ``DIGEST`` entry that this node has appended."""
         self._all_reported = 0
-        """Every member has reported a digest of this index, or of a later one."""
+        """In the leader's last comparison, every member reported a digest for this index or for a later one."""
         self._alarm = ""
         self.alarms = 0
-        """How often this node has found that members have begun to differ."""
+        """How often this node has raised an alarm as the leader. A difference that persists counts once."""
         self._is_wanted = False
-        """Whether to compare without waiting for the interval."""
+        """Whether the leader should compare at its next poll, without waiting for ``digest_interval``."""
         self._wanted_after = 0
-        """An operator waits for a comparison of the states after this entry."""
+        """The index of an entry after which a new digest is needed soon; see :meth:`compare_soon`."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
-        """Call ``RaftCore.states_agree``, but hold the feature levels until this node has replayed its log.
+        """Report to the core that all members had the same state after entry ``index``, so the feature levels may rise.
 
-        A new version may fail at an old entry. If the levels had risen by then, neither version could run.
+        An index of 0 keeps the levels from rising, and 0 is reported instead until this node has replayed its log. The
+        reason is that a new version of the application may fail while it replays an old entry. If the levels had risen
+        by then, the old version could not be started again either, because it does not support the new levels.
         """
         self._agree_at = index
         self._replaying = self._state.index < self._replayed
         self._core.states_agree(0 if self._replaying else index)
 
     def has_agreed_after(self, index: int) -> bool:
-        """Return whether a majority has had this node's digest after an index, and none has differed since."""
+        """Return whether this node has agreed with a majority at an entry after ``index``, and knows of no difference.
+
+        If digests are not compared at all, the result is always True.
+        """
         return not self._enabled or (self._agreed > index and not self.members_differ)
 
     def compare_soon(self, after: int = 0) -> None:
-        """Have the leader compare the states without waiting for the interval, though not without a rest.
+        """If this node leads, make it compare the states at its next poll, without waiting for ``digest_interval``.
 
-        :param after: an entry after which a digest is needed, even if the state has not changed.
+        The leader still pauses between two requests for digests; see ``_REST_FACTOR`` and ``_URGENT_REST_FACTOR``.
+
+        :param after: the index of an entry after which a new digest is needed, even if the state has not changed.
         """
         self._is_wanted, self._wanted_after = self._core.leads, max(after, self._wanted_after)
 
     def entries_applied(self) -> None:
-        """Stop holding the feature levels if the replay has ended."""
+        """Allow the feature levels to rise, if this node has now finished replaying its log; see ``_states_agree``."""
         if self._replaying:
             self._states_agree(self._agree_at)
 
     # This node's digests.
 
     def configured(self, index: int, membership: Membership) -> None:
-        """Treat the entry that adds this node as a restart: its code may be newer than the entries before."""
+        """Handle an applied configuration entry. If it adds this node to an existing cluster, drop all digests.
+
+        A new member applies the earlier entries with its own code, which may be newer than the code that first applied
+        them. So these entries count as a replay, like those after a restart, and the leader requests a new digest.
+        """
         if not self._has_joined and self._me.node_id in membership.members:
             self._has_joined = True
             if index > 1:  # otherwise it is an initial member
@@ -135,13 +157,17 @@ class Digests(Part):
                 self.forget()
 
     def truncated(self, after: int) -> None:
-        """End the replay at this index: the log has lost the later entries, and those that replace them are new."""
+        """Handle a truncation of the log after index ``after``, which also ends the replay at that index at the latest.
+
+        The entries that replace the removed ones are new, so their requests for digests must not be ignored.
+        """
         self._replayed = min(self._replayed, after)
 
     def apply(self, payload: bytes) -> None:
-        """Take a digest for the ``DIGEST`` entry that was just applied, unless it is a record.
+        """Handle the ``DIGEST`` entry that was just applied. If it is a request, start to compute a digest.
 
-        Skip this during a replay of the log, and during or just after another digest, so that a member can catch up.
+        An entry with a payload is a record, and is only noted. A request is ignored while this node replays its log,
+        and during or shortly after another digest, so that a member that lags can catch up.
         """
         if payload:
             if record := RecordedDigest.decode(payload):
@@ -161,7 +187,7 @@ class Digests(Part):
         return bool(self._clock.seconds() >= self._hashed_at + seconds)
 
     async def take(self) -> bytes:
-        """Return the digest of the present state, or ``FAILED``."""
+        """Compute the digest of the present state. If that fails, report the error, and return ``FAILED``."""
         started, digest, worked = self._clock.seconds(), FAILED, list[float]()
         try:
             digest = await self._lifecycle.guard(Deferred.fromCoroutine(self._digest(worked.append)))
@@ -187,17 +213,25 @@ class Digests(Part):
         return digest
 
     def _hashed(self, _result: Failure | None) -> None:
-        self._hashing, self._hashing_at = None, 0  # it fails only if the state was replaced, or the node stops
+        # A failure needs no handling: the task fails only if it was cancelled by ``forget``, or the node stops.
+        self._hashing, self._hashing_at = None, 0
 
     def forget(self) -> None:
-        """Drop all digests, for example because the state was replaced. The leader then asks for a new one."""
+        """Drop this node's digests, and cancel one in progress, for example because a snapshot has replaced the state.
+
+        The leader notices that this member lacks a digest, and requests a new one.
+        """
         self._kept.clear()
         self._entry = 0
         if self._hashing is not None:
             self._hashing.cancel()
 
     def report(self) -> DigestReply:
-        """Return the kept digests, and up to which entry no other will follow."""
+        """Return this node's latest digests, for comparison with those of other members.
+
+        The reply also has the index up to which this node has finished all digests. If a digest for a request up to
+        that index is missing, the leader knows that it will never come.
+        """
         passed = self._hashing_at - 1 if self._hashing_at else self._state.index
         return DigestReply(self._kind, tuple(self._kept), passed)
 
@@ -226,7 +260,7 @@ class Digests(Part):
     # The comparison with the other members.
 
     def start(self) -> None:
-        """Start to check regularly whether there is something to compare."""
+        """Start the background task that compares digests with the other members, unless comparing is switched off."""
         if self._enabled:
             _ = self._lifecycle.background(self._poll, _COMPARING)
 
@@ -252,7 +286,7 @@ class Digests(Part):
             self._tasks.succeeded(_COMPARING)
 
     async def _reports(self) -> dict[int, DigestReply]:
-        """Ask the other members for their digests; return them by node id, with this node's."""
+        """Ask the other members for their digests; return the replies and this node's own report, by node id."""
         me = self._me.node_id
         others = [node_id for node_id in self._core.membership.members if node_id != me]
         calls = [self._peers.call(node_id, DigestRequest(), self._config.control_timeout) for node_id in others]
@@ -265,7 +299,10 @@ class Digests(Part):
         }
 
     def _check_own_digests(self, reports: dict[int, DigestReply]) -> None:
-        """Record how far this node agrees with a majority. If it differs, stop it if its machine asks for that."""
+        """Compare this node's digests with those of the majority, and update ``_agreed`` and ``members_differ``.
+
+        If this node differs from the majority, and its state machine provides ``IStopsIfDiverged``, stop the node.
+        """
         majority = majority_digests(self._core.membership, self._kind, reports)
         for index, own in reversed(self._kept):
             if own == FAILED or index not in majority:
@@ -275,7 +312,8 @@ class Digests(Part):
             elif IStopsIfDiverged.providedBy(self._state.machine):
                 self._lifecycle.fail(StateDiverged(index, own, majority[index]))
                 return
-        # A difference is not over just because the other side no longer responds.
+        # A member that differed may merely have stopped responding. So a difference also counts as unresolved until a
+        # majority has this node's newest digest.
         unsettled = self.members_differ and self._agreed < self._newest_index
         self.members_differ = unsettled or bool(self._difference(reports))
 
@@ -284,12 +322,15 @@ class Digests(Part):
         return describe_difference(self._me.node_id, reports, names, self._node.declaration.explain)
 
     def _is_urgent(self) -> bool:
-        """Return whether a rise of the feature levels waits for a comparison."""
+        """Return whether the core is ready to raise the feature levels, but still needs digests from the members."""
         since = self._core.rise_waits_since
         return since is not None and self._all_reported <= since
 
     async def _compare_as_leader(self, regular: bool) -> None:
-        """Compare the digests of all members, record one that all voters have, and request the next if it is needed."""
+        """Collect and compare the digests of all members, and append a record or a new request if one is due.
+
+        :param regular: whether ``digest_interval`` has passed, or :meth:`compare_soon` was called.
+        """
         core = self._core
         term = core.term
         reports = await self._reports()
@@ -303,13 +344,17 @@ class Digests(Part):
             rest = max(_URGENT_REST_SECONDS, _URGENT_REST_FACTOR * self._cost)
             needed = self._entry <= (core.rise_waits_since or 0) or self._is_missed(reports)
         else:
-            # An operator is waiting after a restart and after a rise.
+            # Use the short pause if a member lacks the last digest, as after its restart, or if the version was just
+            # raised. In both cases, an operator is probably waiting for the comparison.
             is_prompt = self._is_missed(reports) or self._wanted_after > self._entry
             rest = (_URGENT_REST_FACTOR if is_prompt else _REST_FACTOR) * self._cost
             needed = regular and (self._state.changed_at > self._entry or is_prompt)
         unanimous = unanimous_digest(core.membership, self._kind, reports)
-        await self._lifecycle.sleep(0)  # the last call may have ended during a step, when nothing can be proposed
-        # Until it has applied an entry of its own term, this node does not know the last DIGEST entry.
+        # Continue in a new turn of the reactor. The last RPC may have completed while the driver was still executing
+        # the core's effects, and nothing can be appended then.
+        await self._lifecycle.sleep(0)
+        # Append nothing until this leader has applied an entry of its own term, and its own last DIGEST entry. Until
+        # then, ``_entry`` and ``_recorded`` may be out of date.
         up_to_date = self._state.last >= max(self._appended, (term, 0)) and self._hashing is None
         payloads = []
         if unanimous is not None and unanimous.index > self._recorded:
@@ -321,10 +366,11 @@ class Digests(Part):
             self._driver.propose([NewEntry(payload, EntryKind.DIGEST) for payload in payloads])
 
     def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
-        """Return whether a member has passed the last ``DIGEST`` entry, and has no digest for it.
+        """Return whether a member has applied the last request without computing a digest, so that another is needed.
 
-        A member does not count until its snapshot transfer has ended. It gets no entries meanwhile, and if a new one
-        were purged, it would need another snapshot, and miss that entry, too.
+        A member that is receiving a snapshot is ignored. It gets no entries during the transfer, so a new request might
+        be purged from the log before it reaches that member. The member would then need another snapshot, and would
+        miss the new request, too.
         """
         receiving = {peer for peer, progress in self._core.progress().items() if progress.state == "snapshot"}
         return self._entry > 0 and any(
@@ -334,16 +380,17 @@ class Digests(Part):
         )
 
     def _compared_at(self, report: DigestReply | None) -> int:
-        """Return the index of a member's newest digest, if this node has one to compare it with; else 0."""
+        """Return the index of the newest digest in a member's report, or 0 if this node has none for that index."""
         if report is None:
             return 0
-        if report.kind != self._kind:  # it runs a state machine of another kind, and will never have one
+        # Digests of another kind can never be compared, so such a member counts as up to date, and delays nothing.
+        if report.kind != self._kind:
             return self._newest_index
         newest = max((at.index for at in report.digests), default=0)
         return newest if any(at.index == newest for at in self._kept) else 0
 
     def _set_alarm(self, alarm: str) -> None:
-        """Report where members differ, or that they do not."""
+        """Report that members differ, with ``alarm`` as the description. An empty ``alarm`` resolves that problem."""
         if alarm:
             self.alarms += not self._alarm
             self._problems.report(DetectedProblem(STATES_DIFFER, f"finds that {alarm}"))

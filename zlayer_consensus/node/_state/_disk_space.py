@@ -1,6 +1,9 @@
-"""Disk space: notices in time that it runs out, and frees as much as possible (S-10, S-11).
+"""Notices that disk space is running out before writes fail, and frees as much space as possible (S-10, S-11).
 
-The node checks its disk once a second, and whenever much was written::
+Two *reserves* of disk space are allocated in advance, so that other programs cannot take them. The log store writes to
+the log's reserve when the disk is full. The snapshot reserve provides room for the next snapshot.
+
+The node checks its disk once a second, and also after it has applied many bytes. It is in one of three states::
 
               space is short                 still short after reclaiming
     enough  ----------------->  reclaiming  ----------------------------->  full
@@ -8,17 +11,20 @@ The node checks its disk once a second, and whenever much was written::
       |            enough           |              enough for 5 s            |
       +-----------------------------+----------------------------------------+
 
-*Short*: less is free than ``low_space_bytes``, the log's next segment, and what the next snapshot needs beyond the room
-that is held for it; or a leader's snapshot waits for room, without which no later entry can be taken. The rule does
-not depend on the past, so a restart changes nothing.
+Space is *short* if less is free than the sum of ``low_space_bytes``, the log's next segment, and what the next snapshot
+needs beyond the snapshot reserve. It is also short if a snapshot from the leader does not fit, because this node can
+accept no later entries without that snapshot. Neither condition depends on earlier checks, so a node that restarts
+comes to the same conclusion.
 
-*Reclaiming* removes all snapshots but the newest, and purges the log up to that one. The newest entries stay: a member
-whose disk was full a moment ago lacks them, and has no room for a snapshot instead.
+*Reclaiming* removes all snapshots except the newest, and purges the entries that the newest snapshot covers. The most
+recent of these entries are kept if possible. Another member whose disk was full a moment ago still needs them, and
+would have no room to receive a snapshot instead.
 
-*Full*: the core hands over leadership if it can, and accepts only commands that free space. Reclaiming is repeated
-every second, and a snapshot is taken whenever it could be smaller than the last one. So deletions soon free space.
+While the disk is *full*, a leader transfers leadership if it can, and otherwise accepts only commands that free space.
+The node reclaims every second, and takes new snapshots as it applies further entries. So after a command has deleted
+data, a smaller snapshot soon replaces the old one, which frees the space.
 
-:meth:`ILogStore.space <zlayer_consensus.storage.ILogStore.space>` compares what is free with what should be.
+The measurement itself is made by :meth:`ILogStore.space <zlayer_consensus.storage.ILogStore.space>`.
 """
 
 from __future__ import annotations
@@ -38,37 +44,45 @@ from .._driver import Driver
 from ._applied import AppliedState
 
 RESERVE_BATCH_BYTES = 4 << 10
-"""The size at which a batch is complete while the disks are full. It must fit into the rest of the log's reserve."""
+"""While disks are full, no further proposal is added to a batch that has this many bytes. The batch has to fit into
+what is left of the log's reserve."""
 SPACE_RETRY_SECONDS = 0.01
-"""How long proposals wait at a time while the log has almost no space (S-10)."""
+"""How soon to check again while proposals wait because of :attr:`DiskSpaceMonitor.holds_proposals_back`."""
 _CHECK_INTERVAL = 1.0
-"""Seconds between two checks."""
+"""Seconds between two regular checks of the disk."""
 _RECOVERY_SECONDS = 5.0
-"""Seconds of enough space after which a full disk no longer counts as full, so that the state does not flap."""
+"""A full disk must have enough space for this many seconds before it stops counting as full. The delay keeps the node
+from switching back and forth between the two states."""
 _SNAPSHOT_FROM, _SNAPSHOT_TO = 2.0, 30.0
-"""Seconds between two attempts to take a snapshot on a full disk; each that fails doubles them."""
+"""The shortest and the longest pause, in seconds, between two attempts to take a snapshot while the disk is full. The
+pause doubles with each attempt, and returns to the shortest after a snapshot has succeeded."""
 _OTHERS_TO = 300.0
-"""The same for snapshots that a leader takes for members with full disks. They may still be too large for them."""
+"""The longest pause, in seconds, between the snapshots that a leader takes for other members whose disks are full. This
+pause also grows after snapshots that succeed, because they may still be too large for those members."""
 _LOW_SPACE_DIVISOR, _PENDING_DIVISOR = 8, 16
-"""On small file systems, ``low_space_bytes`` and ``snapshot_bytes_since_last`` are limited to an eighth of the total
-size, and ``max_pending_bytes`` to a sixteenth."""
+"""These adapt the settings to a small file system. ``low_space_bytes`` and ``snapshot_bytes_since_last`` are limited to
+an eighth of the file system's size, and ``max_pending_bytes`` to a sixteenth."""
 _SNAPSHOT_FILES = 32 << 10
 """Bytes that the files of a snapshot take in addition to their contents."""
 _CHECK_DIVISOR = 8
-"""The disk is measured whenever this part of ``low_space_bytes`` was added to the log."""
+"""The disk is checked again as soon as entries of ``low_space_bytes / _CHECK_DIVISOR`` bytes have been applied."""
 _KEPT_DIVISOR = 2
-"""The newest entries, up to this part of ``low_space_bytes``, stay in the log even if a snapshot covers them."""
+"""Reclaiming tries to keep the newest ``low_space_bytes / _KEPT_DIVISOR`` bytes of the log, even if a snapshot covers
+these entries."""
 _TRAILING_DIVISOR = 4
-"""The log keeps this part of a large snapshot's size. Replaying a byte costs more than installing one."""
+"""After a large snapshot, the log keeps entries of about ``snapshot size / _TRAILING_DIVISOR`` bytes, so that a member
+that lags can catch up without the snapshot. Keeping many more would not help, because applying a byte of the log takes
+longer than installing a byte of a snapshot."""
 _LOG_DIVISOR = 2
-"""A snapshot leaves this part of ``low_space_bytes`` to the log, for entries under way. If less than twice as much is
-free, it leaves half of it, because without a snapshot nothing in the log could ever be purged."""
+"""A snapshot that is being written must leave ``low_space_bytes / _LOG_DIVISOR`` bytes free for new log entries, or
+half of the free space if that is less. The second limit allows a snapshot even on an almost full disk, because without
+a snapshot no entry could ever be purged."""
 
 
 class _Attempts:
-    """When to try again: after a pause that doubles with each attempt.
+    """Schedules repeated attempts to take a snapshot. The pause between two attempts doubles each time.
 
-    :param longest: seconds.
+    :param longest: the longest pause, in seconds.
     """
 
     def __init__(self, longest: float) -> None:
@@ -76,12 +90,12 @@ class _Attempts:
         self.start_over()
 
     def start_over(self) -> None:
-        """Try at once, and then after the shortest pause."""
+        """Make the next attempt due at once, and reset the pause after it to the shortest one."""
         self._at = 0.0
         self.shorten()
 
     def shorten(self) -> None:
-        """Let the shortest pause follow the next attempt."""
+        """Reset the pause after the next attempt to the shortest one, without changing when that attempt is due."""
         self._pauses = backoff(_SNAPSHOT_FROM, self._longest)
 
     def is_due(self, now: float) -> bool:
@@ -92,11 +106,12 @@ class _Attempts:
 
 
 class DiskSpaceMonitor(Part):
-    """Watches the disk, and reserves room for the next snapshot, so that other programs cannot take it.
+    """Checks the free disk space, reclaims space when it is short, and maintains the reserve for the next snapshot.
 
     :param start_snapshot: starts a snapshot, unless one is under way.
     :param snapshot_under_way: returns whether a snapshot is under way.
-    :param waits_for_room: returns the missing bytes of a leader's snapshot that does not fit; 0 if none waits.
+    :param waits_for_room: if a snapshot from the leader does not fit on the disk, returns how many of its bytes remain
+        to be received; otherwise returns 0.
     """
 
     def __init__(
@@ -123,63 +138,74 @@ class DiskSpaceMonitor(Part):
         self._snapshot_under_way = snapshot_under_way
         self._waits_for_room = waits_for_room
         self.full = False
-        """Whether the disk is full."""
+        """Whether the disk counts as full: space was short even after reclaiming, and has not recovered since."""
         self._short_at = 0.0
-        """When space was short last."""
+        """The time of the last check at which space was still short after reclaiming."""
         self._may_reclaim = True
-        """Reclaiming is tried once between two regular checks."""
+        """Whether the next check may reclaim space. Reclaiming ends with another check, so without this flag, the two
+        would repeat without a pause while space is short."""
         # Results of the last check.
         self.measurements = 0
-        """How often the disk was measured."""
+        """How many times the free space has been measured. Other parts use it to notice a new measurement."""
         self.free: int | None = None
         """Bytes that are free; None before the first check."""
         self.needed = 0
         """Bytes that must be free for the disk not to be full."""
         self.spare: int | None = None
-        """Bytes that were free beyond those, at the last check without a snapshot under way."""
+        """``free - needed``, as last measured while no snapshot was under way; None before the first measurement."""
         self._segments: tuple[tuple[int, int], ...] = ()
         self._low = config.low_space_bytes
         self.log_due = config.snapshot_bytes_since_last
-        """Bytes of log after which a snapshot is due."""
+        """The bytes of new entries after which a snapshot is due: ``snapshot_bytes_since_last``, or less on a small
+        file system."""
         self.most_pending = config.max_pending_bytes
-        """Bytes of proposals that may wait."""
+        """The limit for the total size of pending proposals: ``max_pending_bytes``, or less on a small file system."""
         # Work under way.
         self._next_check = Timer(node.clock, self._check_again)
         self._checking = self._reserving = False
         self._bytes_at_check = 0
-        """Bytes that were applied at the last check."""
+        """The value of ``AppliedState.bytes``, the total size of the applied entries, at the last check."""
         self._marks: deque[tuple[int, int]] = deque()
-        """Pairs of applied index and applied bytes. The newest entries, which are kept, begin at the first pair."""
+        """Recent samples of ``(AppliedState.index, AppliedState.bytes)``, oldest first. Reclaiming tries to keep the
+        entries after the first sample; see ``_KEPT_DIVISOR``."""
         self._own_snapshots = _Attempts(_SNAPSHOT_TO)
         self._snapshots_for_others = _Attempts(_OTHERS_TO)
         self._fits = True
-        """Whether there was room for the last snapshot."""
+        """False if the last attempt to take a snapshot has failed, usually for lack of space."""
         self._covered = 0
-        """How many of the applied bytes the newest snapshot covers."""
+        """The value of ``AppliedState.bytes`` at the newest snapshot. The bytes beyond it were applied afterwards."""
 
     # Questions from other parts.
 
     @property
     def missing_bytes(self) -> int:
-        """Bytes that must become free on a full disk."""
+        """How many more bytes must become free for the disk to stop being full; 0 if it is not full."""
         return max(0, self.needed - (self.free or 0)) if self.full else 0
 
     @property
     def writes_must_wait(self) -> bool:
-        """Whether writes to the log should wait, because a snapshot is about to make room in it."""
+        """Whether writes to the log should wait, because the log's reserve is running out.
+
+        They wait only for a snapshot that is under way or about to start, after which entries can be purged.
+        """
         return self._log_store.needs_purge and (self._snapshot_under_way() or self._is_urgent())
 
     def refusal(self) -> OutOfSpace | None:
-        """Return the error for proposals that do not free space, if full disks keep this leader from appending them."""
+        """Return the error with which this leader refuses proposals because disks are full, or None if it does not.
+
+        It refuses them if its own disk is full, or if the voters that have space are no majority. The error does not
+        apply to proposals that free space.
+        """
         members = self._core.full_members
         return OutOfSpace(members, self.missing_bytes) if members else None
 
     @property
     def holds_proposals_back(self) -> bool:
-        """Whether even the proposals that free space have to wait.
+        """Whether disks are full, and even the proposals that free space have to wait for the moment.
 
-        They are written and committed one batch at a time, so that a shrinking reserve is noticed before it is used
-        up, and a snapshot can free what it holds.
+        Such proposals are written to the log's reserve, and each batch waits until the previous one is written and
+        committed. That way, the node notices in time that the reserve is running out. It can then take a snapshot, and
+        purge the entries that fill the reserve.
         """
         core = self._core
         if not core.full_members:
@@ -187,12 +213,17 @@ class DiskSpaceMonitor(Part):
         return self.writes_must_wait or min(core.durable, core.commit_index) < core.last.index
 
     def keep_after(self, snapshot: Manifest, replay_from: int | None) -> int:
-        """Return the index after which the log stays, although a new snapshot covers it.
+        """Return the index up to which the log may be purged, now that the new ``snapshot`` has been taken.
 
-        A member that was away then needs no large snapshot, and a replay can start from the older snapshot. A log that
-        reports no segments, such as one in memory, keeps nothing for that.
+        The index can be lower than the snapshot's, for two reasons. If the snapshot is large, a member that was away
+        for a while can then catch up from the log instead. And if the log reaches back to the previous snapshot, an
+        operator can replay the commands from there.
 
-        :param replay_from: the index of the older snapshot, or 0 if there is none; None if nobody can replay the log.
+        No extra entries are kept if space is short, if ``max_in_snapshot_log_to_keep`` is 0, or if the log store
+        reports no segments, as a store in memory does.
+
+        :param replay_from: the index of the previous snapshot, or 0 if there is none. None if the application's
+            commands cannot be replayed, as with a class.
         """
         config, after = self._config, snapshot.point.last.index
         has_no_segments = self.free is not None and not self._segments
@@ -205,7 +236,10 @@ class DiskSpaceMonitor(Part):
         return after
 
     def _before_newest(self, size: int) -> int:
-        """Return the index before the newest segments that have this many bytes; 0 if fewer have been measured."""
+        """Return the index up to which the log can be purged so that whole segments of at least ``size`` bytes remain.
+
+        The result is 0 if the whole log was smaller than ``size`` when it was last measured.
+        """
         for first, segment_size in reversed(self._segments):
             size -= segment_size
             if size <= 0:
@@ -213,21 +247,23 @@ class DiskSpaceMonitor(Part):
         return 0
 
     def reserved_for_log(self) -> int:
-        """Return how many bytes a new snapshot must leave to the log."""
+        """Return how many bytes must stay free for the log while a snapshot is written; see ``_LOG_DIVISOR``."""
         least = self._low // _LOG_DIVISOR
         return least if self.free is None else min(least, self.free // 2)
 
     def room_for_snapshot(self, kept: int = 0) -> int:
-        """Return how many bytes of a snapshot may be written before the disk is measured again.
+        """Return how many bytes a snapshot may take, according to the last measurement.
 
-        :param kept: bytes that must stay free.
+        That is the free space and the snapshot reserve together. Before the first measurement, there is no limit.
+
+        :param kept: bytes that must stay free, which are subtracted.
         """
         return 1 << 60 if self.free is None else self.free + self._store.reserved_bytes - kept
 
     # Events in other parts.
 
     def entries_applied(self) -> None:
-        """Check the disk if much was applied since the last check."""
+        """Note that entries were applied, and check the disk if many bytes were applied since the last check."""
         low, marks, size = self._low, self._marks, self._applied.bytes
         if not marks or size - marks[-1][1] > low // (_CHECK_DIVISOR * _KEPT_DIVISOR):
             marks.append((self._applied.index, size))
@@ -237,24 +273,26 @@ class DiskSpaceMonitor(Part):
             self.check()
 
     def log_written(self) -> None:
-        """Check the disk if the log store has become full, or its reserve runs out."""
+        """After a write, check the disk if the log store has just become full, or its reserve is running out."""
         if self._log_store.full and (self._log_store.needs_purge or not self.full):
             self.check()
 
     def snapshot_ended(self, covered: int | None = None, *, failed: bool = False) -> None:
-        """Record that a snapshot was published, or that an attempt has ended without one.
+        """Record that a snapshot was stored successfully, or that an attempt has ended without a snapshot.
 
-        :param covered: how many of the applied bytes the published snapshot covers.
-        :param failed: whether there was no room for it. No write waits for the next attempt then.
+        :param covered: the value of ``AppliedState.bytes`` at the position of the new snapshot; None without one.
+        :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. The next attempt
+            may fail as well, so writes to the log do not wait for it to start.
         """
-        if covered is not None:  # another one may follow soon
+        if covered is not None:  # after a success, the next snapshot may follow soon
             self._covered = covered
             self._own_snapshots.shorten()
             self._fits = self._may_reclaim = True
         elif failed:
             self._fits = False
         if self.full and self._next_check.active():
-            self._next_check.start(0)  # the log is purged by now, and others may need the freed space
+            # Check again at once: the log has been purged by now, and other parts may be waiting for the freed space.
+            self._next_check.start(0)
 
     # Checks.
 
@@ -268,19 +306,24 @@ class DiskSpaceMonitor(Part):
         _ = self._log_store.space(self._target()).addCallback(self._seen).addErrback(self._failed)
 
     async def measure(self) -> None:
-        """Measure the free space. The next check acts on the result."""
+        """Measure the free space and update :attr:`free`, without reclaiming space or changing :attr:`full`."""
         self._measured(await self._log_store.space(self._target()))
 
     def _target(self) -> int:
-        """Return how many bytes should be free: for writes until the next check, and to complete the reserve."""
+        """Return how many bytes should be free. With less, the log store reports that it is full.
+
+        Normally that is ``low_space_bytes``, as a margin for the writes until the next check, plus what the next
+        snapshot needs beyond the snapshot reserve.
+        """
         if self.free is None:
             return 0  # the size of the file system is not known yet
         if self._snapshot_under_way() and not self.full:
-            return self._low // _LOG_DIVISOR  # a snapshot that is being written leaves that much, and frees more
+            # The snapshot may use all free space but this much, and frees space again once it is complete.
+            return self._low // _LOG_DIVISOR
         return max(self._low // 2, self._low + self._next_snapshot() - self._store.reserved_bytes)
 
     def _next_snapshot(self) -> int:
-        """Return how many bytes another snapshot takes, or somewhat more."""
+        """Estimate the size of the next snapshot: that of the newest one, plus that of the entries applied since."""
         newest = self._store.newest()
         size = newest.size if newest is not None else 0
         return size + self._applied.bytes - self._covered
@@ -307,6 +350,7 @@ class DiskSpaceMonitor(Part):
         self._lifecycle.fail_with(failure)
 
     def _seen(self, space: DiskSpace) -> None:
+        """Act on the measurement of a check: reclaim space, change the state, or take a snapshot, as needed."""
         self._checking = False
         if self._lifecycle.over:
             return
@@ -321,7 +365,7 @@ class DiskSpaceMonitor(Part):
             return
         self._reserve_room()
         self._may_reclaim = not short
-        self._next_check.start(_CHECK_INTERVAL)  # first: the steps below may check again
+        self._next_check.start(_CHECK_INTERVAL)  # do this first, because the steps below may start another check
         now = self._clock.seconds()
         if short:
             self._short_at = now
@@ -344,17 +388,18 @@ class DiskSpaceMonitor(Part):
     # The changes of state.
 
     def _reclaim(self) -> None:
-        """Free what can be freed without losing anything, and check again."""
+        """Remove older snapshots, purge entries that the newest snapshot covers, and then check the disk again."""
         self._may_reclaim, self._checking = False, True
         newest = self._store.newest()
         if newest is not None:
             upto = newest.point.last.index
             if self._marks and not self._log_store.needs_purge:
                 kept_from, size = self._marks[0]
-                # The newest entries stay, unless purging them is enough for a full disk.
+                # Keep the newest entries, unless the disk is full and purging them would free all the missing bytes.
                 if not self.full or self.missing_bytes > self._applied.bytes - size:
                     upto = min(upto, kept_from)
-            # What stays only because the snapshot is large must not make the disk full.
+            # Keep at most ``max_in_snapshot_log_to_keep`` covered entries. The extra ones that ``keep_after`` has left
+            # in the log must not make the disk full.
             upto = max(upto, newest.point.last.index - self._config.max_in_snapshot_log_to_keep)
             self._driver.purge(upto, needs_space=True)
 
@@ -377,9 +422,10 @@ class DiskSpaceMonitor(Part):
     # Snapshots, and the room for them.
 
     def _reserve_room(self) -> None:
-        """Reserve room for another snapshot, and for writes until the next check.
+        """Resize the snapshot reserve, so that it has room for the next snapshot.
 
-        While there is enough space, the reserve is only roughly right, and rarely changes. On a full disk it is exact.
+        While the disk is not full, the reserve includes a margin for the entries until the next check. With plenty of
+        space, it is made larger still, so that it rarely has to be resized. On a full disk, it has no margin.
         """
         if self._reserving or self._snapshot_under_way():
             return
@@ -404,29 +450,37 @@ class DiskSpaceMonitor(Part):
         _ = self._store.reserve_space(size, low // _LOG_DIVISOR).addCallbacks(done, self._failed)
 
     def _take_smaller_snapshot(self, now: float) -> None:
-        """Take a snapshot if it could be smaller than the last one. Then that one and more of the log can be removed.
+        """While the disk is full, take a new snapshot if entries were applied since the newest one.
 
-        If the log needs that urgently, there is no pause between two snapshots.
+        These entries may have deleted data, which makes the new snapshot smaller. The old snapshot and more of the log
+        can then be removed. There is a pause between two attempts, unless the log's reserve is running out.
         """
         if self._is_urgent() or (self._own_snapshots.is_due(now) and self._may_be_smaller()):
             self._own_snapshots.started(now)
             self._start_snapshot()
 
     def _is_urgent(self) -> bool:
-        """Return whether the log needs a snapshot, and one can be taken that covers more than the newest."""
+        """Return whether a snapshot should be taken at once, because the log's reserve is running out.
+
+        The result is False if no newer snapshot can be taken now, or if the last attempt has failed.
+        """
         return self._log_store.needs_purge and self._fits and self._may_be_smaller()
 
     def _may_be_smaller(self) -> bool:
-        """Return whether a snapshot can be taken that could be smaller than the newest."""
+        """Return whether a snapshot can start now, and would cover entries that the newest snapshot does not.
+
+        Only such a snapshot can be smaller than the newest, because these entries may have deleted data.
+        """
         if not self._applied.index or self._snapshot_under_way() or self._config.snapshot_policy == "never":
             return False
         newest = self._store.newest()
         return newest is None or self._applied.index > newest.point.last.index
 
     def _take_snapshot_for_others(self, now: float) -> None:
-        """Take a snapshot while members with full disks lack entries.
+        """As the leader, take a snapshot from time to time while another member has a full disk and lacks entries.
 
-        They accept no entries, not even deletions, but may have room for a newer and smaller snapshot.
+        Such a member cannot store the entries that it lacks, not even those that delete data. But it may have room for
+        a new snapshot, if that is smaller because of those deletions.
         """
         full = [peer.match_index for peer in self._core.progress().values() if peer.full]
         if not full:

@@ -1,4 +1,7 @@
-"""Work for which the state has to stand still: applying pauses, while heartbeats and replication go on."""
+"""Pauses the applying of entries, for work during which the state must not change.
+
+Heartbeats and replication continue during a pause.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +9,9 @@ from collections.abc import Callable
 
 
 class ApplyPauses:
-    """Pauses and resumes applying, for everybody who needs the state to stand still.
+    """Keeps track of the pauses that other parts have requested. Applying continues when all of them have ended.
 
-    :param resume: has the applier go on in a later turn.
+    :param resume: called when the last pause ends. It makes the ``Applier`` continue in a later turn of the reactor.
     """
 
     def __init__(self, resume: Callable[[], object]) -> None:
@@ -21,7 +24,7 @@ class ApplyPauses:
         return bool(self._pauses)
 
     def pause(self) -> Callable[[], None]:
-        """Let no further entry be applied until the returned function is called. Calling it again has no effect."""
+        """Pause applying, and return a function that ends this pause. It is safe to call that function twice."""
 
         def resume() -> None:
             self._pauses.discard(resume)

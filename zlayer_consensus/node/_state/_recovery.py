@@ -9,10 +9,13 @@ from ...storage import ILogStore, IStateMachineStore, check_node, check_owner, l
 
 
 async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
-    """Open both stores, and check that they belong together. The application's state is not loaded yet.
+    """Open the log store and the snapshot store, check that they belong together, and return the core's initial state.
 
-    :param node_id: the configured id.
-    :param name: the configured name, or an empty string.
+    If the node crashed after it had stored a leader's snapshot, but before it had reset its log to that snapshot, the
+    log is reset now. The application's state is not loaded yet; see ``load_newest_snapshot``.
+
+    :param node_id: the node's id in its configuration.
+    :param name: the node's name in its configuration, or an empty string.
     :raises StorageError: if a store cannot be opened or belongs to another node, or the two do not fit together.
     """
     start = await log_store.open()
@@ -27,15 +30,17 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
             start = await _reset(start, point, log_store)
         start = dataclasses.replace(start, snapshot=point, last_applied=point.last.index)
     last = start.last.index
-    if not start.tail and last > start.last_applied:  # the cluster time continues from the last entry
+    # The core needs the last entry in memory, because the cluster's clock continues from that entry's timestamp.
+    if not start.tail and last > start.last_applied:
         start = dataclasses.replace(start, tail=tuple(await log_store.read(last, last, 1)))
     return start
 
 
 async def _reset(start: RecoveredState, point: SnapshotPoint, log_store: ILogStore) -> RecoveredState:
+    """Discard all entries, so that the log continues after the snapshot at ``point``; return the updated state."""
     last: LogId = point.last
     old = start.hard_state
-    # This node cannot have voted in a term that was not durable.
+    # If the snapshot's term is newer than the stored one, this node has not voted in it: a vote is stored first.
     voted_for = old.voted_for if old.term >= last.term else 0
     hard_state = HardState(max(old.term, last.term), voted_for, last.index)
     await log_store.write(LogWrite(reset=last, hard_state=hard_state))
