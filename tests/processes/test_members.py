@@ -1,4 +1,4 @@
-"""Removing members, changing their addresses and updating their configuration files, with real processes."""
+"""Adding and removing members, changing their addresses and updating their configuration files, with real processes."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ import signal
 import subprocess
 
 import pytest
+from click.testing import CliRunner
 
 from tests.kits.real_nodes.local_cluster import LocalCluster, LocalNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment, free_ports
+from zlayer_consensus.cli import program
 
 JSON = {"Content-Type": "application/json"}
 
@@ -73,6 +75,20 @@ class MemberTests(ProcessesTestCase):
                 return
             await cluster.sleep(0.1)
         self.fail(f"{known} instead of {wanted}")
+
+    async def test_commands_add_a_learner_and_promote_it(self) -> None:
+        cluster = await self.start_cluster()
+        added = cluster.add_node()
+        await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
+        options = ["--endpoints", cluster.nodes[1].client_address, "--timeout", str(WAIT_TIMEOUT)]
+        for arguments, role in (
+            (["add", "4", added.peer_address, "--role", "learner"], "learner"),
+            (["promote", "4"], "voter"),
+        ):
+            done = CliRunner().invoke(program, ["member", *arguments, *options])
+            self.assertEqual(done.exit_code, 0, done.output)
+            self.assertRegex(done.stdout, rf"(?m)^4 .* {role} ")
+        await self.assert_healthy(cluster)
 
     async def test_removed_node_exits_with_code_8_at_every_start(self) -> None:
         """This exit code lets a supervisor know that it should not restart the node (J-65)."""
