@@ -93,7 +93,7 @@ lowest: ## Run the demo and some tests with the lowest versions that setup.cfg a
 	@sed -n -E '/^dev =/q; s/^    ([A-Za-z0-9_.-]+)(\[.*\])?>=([0-9.]+).*/\1==\3/p' setup.cfg >$(LOWEST)/constraints.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
 	    --constraint $(LOWEST)/constraints.txt --editable '.[grpc,quic,sqlite]' pytest hypothesis pydantic
-	@$(LOWEST)/bin/python -m zlayer_consensus.cli._demo
+	@$(LOWEST)/bin/python examples/demo/demo.py
 	@$(LOWEST)/bin/python -m pytest --quiet --no-header $(DEPENDENCY_TESTS)
 
 # CI makes Hypothesis take the profile that pyproject.toml names.
@@ -165,8 +165,8 @@ compat: venv ## Run programs that were written for etcd, and compare the results
 bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
 	@$(BIN)/python -m benchmarks $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
-demo: install ## Start a cluster on this machine and show it at work
-	@$(BIN)/python -m zlayer_consensus.cli._demo
+demo: install ## Run a state machine on three nodes, kill their leader, add a member, and replay a log
+	@$(BIN)/python examples/demo/demo.py
 
 clean: ## Remove what the targets made
 	rm -rf $(VENV) $(VENV)-* build dist *.egg-info docs/_build _trial_temp* .hypothesis .coverage

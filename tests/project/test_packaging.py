@@ -15,6 +15,7 @@ from pathlib import Path
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS, ROOT
+from tests.kits.system import free_ports
 
 from . import _public_names
 
@@ -179,9 +180,8 @@ class ApplicationImportTests(SynchronousTestCase):
         printed = run_python(
             "import runpy, sys, tempfile\n"
             "from zlayer_consensus import InitialMember, aio, blocking, testing\n"
-            "from zlayer_consensus.cli._demo._local_cluster import free_ports\n"
             f"counter = runpy.run_path({str(ROOT / 'examples' / 'embedded' / 'counter.py')!r})['Counter']\n"
-            "peer, client = (f'127.0.0.1:{port}' for port in free_ports(2))\n"
+            f"peer, client = {[f'127.0.0.1:{port}' for port in free_ports(2)]}\n"
             "with tempfile.TemporaryDirectory() as data:\n"
             "    with blocking.Node(1, [InitialMember(1, peer, client)], data, counter) as node:\n"
             "        print(node.propose(counter.add(5)), aio.Node.__name__, aio.ApplicationClient.__name__)\n"
