@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import product
 from random import Random
 from typing import Any
 
@@ -104,6 +105,63 @@ class OutcomeTests(ReplayTestCase):
     def test_dump_refuses_the_option_changes_and_names_the_replay(self) -> None:
         self.start()
         self.assertIn("zconsensus log replay", self.run_log("dump", self.data, "--changes", exit_code=2).stderr)
+
+
+@dataclass
+class Folder:
+    parent: Any = None
+    children: list[Any] = field(default_factory=list)
+
+
+class Unprintable:
+    def __repr__(self) -> str:
+        raise RuntimeError("no text")
+
+
+def _odd_value(name: str) -> object:
+    root = Folder()
+    root.children.append(Folder(root))
+    deep: list[Any] = []
+    for _ in range(5000):
+        deep = [deep]
+    return {"cycle": root, "deep": deep, "digits": 16**5000, "unprintable": Unprintable()}[name]
+
+
+def _apply_odd(state: dict[str, Any], command: list[str]) -> object:
+    what, name = command
+    if what == "refuse":
+        raise zc.DomainError("odd", "it is odd", {"value": _odd_value(name)})
+    if what == "store":
+        state[name] = _odd_value(name)
+    return _odd_value(name) if what == "return" else None
+
+
+odd = zc.Application(lambda: zc.FunctionStateMachine({}, _apply_odd))
+
+
+class OddValueTests(ReplayTestCase):
+    """A node goes on after such values, and they may be the bug that the user looks for."""
+
+    NAMES = ("cycle", "deep", "digits", "unprintable")
+
+    def output(self, *options: str) -> list[str]:
+        return self.run_log("replay", self.data, "--application", f"{__name__}:odd", *options).stdout.splitlines()
+
+    def test_result_or_refusal_that_cannot_be_shown_does_not_end_the_replay(self) -> None:
+        self.start(odd)
+        for command in product(("return", "refuse"), self.NAMES):
+            self.cluster.outcome(self.node.propose(list(command)))
+        self.assertIn("-> (a value of type Unprintable cannot be shown: RuntimeError)", self.output()[3])
+        outcomes = [json.loads(line)["outcome"] for line in self.output("--json")]
+        self.assertEqual(outcomes, ["applied"] * 4 + ["refused"] * 4)
+
+    def test_state_that_no_snapshot_could_save_is_shown(self) -> None:
+        self.start(odd, snapshot_policy="never", digest_interval=0)
+        for name in self.NAMES:
+            self.cluster.result(self.node.propose(["store", name]))
+        lines = self.output("--state")
+        self.assertIn("state['cycle'].children[0].parent = (the same object as state['cycle'])", lines)
+        self.assertIn(f"state['digits'] = {16**5000:#x}", lines)
 
 
 class SubscriberTests(ReplayTestCase):
@@ -342,7 +400,7 @@ class StateTests(ReplayTestCase):
     def test_lines_do_not_depend_on_the_order_of_a_set(self) -> None:
         one, other = frozenset([0, 8]), frozenset([8, 0])
         self.assertNotEqual(repr(one), repr(other))
-        lines = [[*_values("state", {(Key(each), 1): [each, {each}, [], "a\nb"]})] for each in (one, other)]
+        lines = [[*_values("state", {(Key(each), 1): [each, {each}, [], "a\nb"]}, {})] for each in (one, other)]
         self.assertEqual(lines[0], lines[1])
         self.assertEqual([text for _, text in lines[0]], ["0", "8", "{0, 8}", "[]", r"'a\nb'"])
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ... import daemon  # which imports its modules when they are used
-from ..._encoding.plain import MAPPINGS
+from ..._encoding.plain import MAPPINGS, MAX_DEPTH
 from ..._encoding.refusals import parts_of
 from ..._encoding.typed.compare import contents
 from ..._util.text import safe_text
@@ -95,10 +95,10 @@ class _OutcomeLines:
         fields, command = entry_fields(entry, self._payloads)  # decoded again, since apply may have changed its copy
         fields |= {"committed": entry.index <= self._commit_index, "caller": caller or None, "outcome": outcome}
         if outcome == "applied":
-            fields["result"], text = plain(value), repr(value)
+            fields["result"], text = _shown(value)
         elif isinstance(value, DomainError):
             reason, message, details = parts_of(value)
-            fields["refusal"] = {"reason": reason, "message": message, "details": plain(details)}
+            fields["refusal"] = {"reason": reason, "message": message, "details": _shown(details)[0]}
             text = f"{outcome}, {reason}: {message}"
         elif value is not None:
             fields["error"], text = value.code, f"{outcome}, {value}"
@@ -109,24 +109,45 @@ class _OutcomeLines:
         self._out.put("outcome", fields, f"{entry.index:<9} {at_time(entry.time_ms)}  {what}{by} -> {cut(text)}")
 
 
+def _shown(value: object) -> tuple[Any, str]:
+    """Return a value as JSON and as text. Nothing has checked it: a node converts a result only for its caller."""
+    try:
+        return plain(value), repr(value)
+    except Exception:  # it may contain itself, and its class may raise anything
+        text = _repr(value)
+        return {"repr": text}, text
+
+
+def _repr(value: object) -> str:
+    try:
+        return repr(value)
+    except Exception as error:  # as in _shown; Python also limits the decimal digits of an integer
+        problem = f"(a value of type {type(value).__name__} cannot be shown: {type(error).__name__})"
+        return hex(value) if type(value) is int else problem
+
+
 def _print_state(state: object, out: Output) -> None:
-    for path, text in _values("state", state):
+    for path, text in _values("state", state, {}):
         out.put("value", {"path": path, "repr": text}, printable(f"{path} = {text}"))
 
 
-def _values(path: str, value: Any) -> Iterator[tuple[str, str]]:
-    """Yield the path and the text of each innermost value, and of each instance. Equal states give the same texts."""
-    if isinstance(value, set | frozenset) and value:
+def _values(path: str, value: Any, outer: dict[int, str]) -> Iterator[tuple[str, str]]:
+    """Yield the path and the text of each innermost value, and of each instance. Equal states give the same texts.
+
+    :param outer: the paths of the values that contain this one, by their ids. A faulty state may contain itself.
+    """
+    if id(value) in outer:
+        yield path, f"(the same object as {outer[id(value)]})"
+    elif isinstance(value, set | frozenset) and value:
         yield from ((f"{path}{{}}", text) for text in sorted(map(_text, value)))
-    elif (first := next(contents(value), None)) is None:
-        yield path, repr(value)
-    elif isinstance(first[0], str) and type(value) not in MAPPINGS:
-        yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
-        for name, item in contents(value):
-            yield from _values(f"{path}.{name}", item)
+    elif (first := next(contents(value), None)) is None or len(outer) > MAX_DEPTH:
+        yield path, _repr(value)
     else:
+        inner, has_fields = outer | {id(value): path}, isinstance(first[0], str) and type(value) not in MAPPINGS
+        if has_fields:
+            yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
         for key, item in contents(value):
-            yield from _values(f"{path}[{_text(key)}]", item)
+            yield from _values(f"{path}.{key}" if has_fields else f"{path}[{_text(key)}]", item, inner)
 
 
 def _text(key: Any) -> str:
@@ -135,4 +156,4 @@ def _text(key: Any) -> str:
         return f"{{{', '.join(sorted(map(_text, key)))}}}"
     if items := [_text(item) for _, item in contents(key)]:
         return f"{'' if type(key) is tuple else type(key).__name__}({', '.join(items)})"
-    return repr(key)
+    return _repr(key)
