@@ -40,6 +40,14 @@ class ReplayTests(LibraryTestCase):
         self.lend(2)
         self.assertEqual(zc.replay(library.tally, self.data).count, 2)
 
+    def test_application_that_hands_out_the_machine_of_a_running_node_is_refused(self) -> None:
+        machine = library.Tally()
+        application = library.tally.replace(state=lambda: machine)
+        self.start(application)
+        self.lend(2)
+        self.assertIn("make a new one", str(self.assertRaises(TypeError, zc.replay, application, self.data)))
+        self.assertEqual(machine.count, 2)
+
     def test_machine_with_a_working_directory_is_read_by_a_function_and_leaves_no_files(self) -> None:
         accounts = example("own_database").application
         self.start(accounts)

@@ -42,6 +42,8 @@ def replay(
     :raises OperationalError: if the source is missing or damaged, or the application does not fit its cluster.
     """
     machine = machine_to_replay(application)
+    if machine is machine_to_replay(application):  # a node in this process may be using it
+        raise TypeError(f"the application returns the same {type(machine).__qualname__} each time; make a new one")
     if read is None and IWorkingDirectory.providedBy(machine):
         raise TypeError(f"{type(machine).__qualname__} is closed after the replay, so pass a function that reads it")
     with (
