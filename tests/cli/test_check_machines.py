@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import io
+import json
+import shutil
 import sys
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -59,6 +61,16 @@ class FailingEntryTests(CheckTestCase):
         self.restore(backup, "buggy", exit_code=9)
         self.assertFalse((self.root / "new").exists())
         self.restore(backup, "buggy", "--before", self.index)
+
+    def test_what_apply_prints_does_not_get_into_the_json_of_check_and_restore(self) -> None:
+        backup = self.backup()
+        library.CALLS.append(lambda _context: print("a side effect"))
+        for found in (
+            self.run_program("check", release("good"), backup, "--json"),
+            self.restore(backup, "good", "--json"),
+        ):
+            self.assertIn("a side effect", found.stderr)
+            self.assertTrue([json.loads(line) for line in found.stdout.splitlines()])
 
 
 class DigestTests(CheckTestCase):
@@ -147,3 +159,12 @@ class RunningNodeTests(CheckTestCase):
         oldest = segments(self.data)[0]
         flip(oldest, [each for each in records(oldest) if each.entries][-1].position + 70)
         self.assertEqual(self.check_node("good")[0], 5)
+
+    def test_lost_snapshots_fail_the_check_as_they_would_fail_a_start(self) -> None:
+        self.start(max_in_snapshot_log_to_keep=0)
+        self.lend(3)
+        self.snapshot()
+        self.cluster.stop(1)
+        shutil.rmtree(self.data / "snap")
+        code, output = self.check_node("good")
+        self.assertEqual((code, "there is no snapshot of what was before" in output), (5, True))

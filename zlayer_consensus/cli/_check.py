@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import sys
+from contextlib import redirect_stdout
+
 import click
 
 from .. import daemon  # which imports its modules when they are used
@@ -37,10 +40,11 @@ def check_command(ctx: click.Context, name: str, path: str, out: Output) -> None
     additive, and decodes every item, timer and task. The exit code is 9 if the class cannot use the data, 1 if it
     cannot decode some timers or tasks or its validators refuse some items or a rollback would fail, and else 0.
     """
-    application = import_application(name, "APPLICATION")
-    with open_regular(path) as file:
-        backup = verified(file, path, out)
-        found = daemon.check_state(application, backup.state(), backup.header.cluster_id, checks_digest=True)
+    with redirect_stdout(sys.stderr):  # what the application prints must not get into the output
+        application = import_application(name, "APPLICATION")
+        with open_regular(path) as file:
+            backup = verified(file, path, out)
+            found = daemon.check_state(application, backup.state(), backup.header.cluster_id, checks_digest=True)
     lines = [("changed", each) for each in found.calls]
     if found.migrations and not found.error:
         cost = f"writes would wait for about {found.seconds:.1f} s, and {size(found.change_bytes)} be replicated"

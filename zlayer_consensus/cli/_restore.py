@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, redirect_stdout
 from typing import Any, BinaryIO
 
 import click
@@ -309,7 +310,8 @@ def restore_command(
         plan.chosen.end.membership.levels.check_supported()
         tasks = PendingTasks()
         if application:
-            tasks = _check(plan.chosen, paths[plan.chosen], application, directory, out)
+            with redirect_stdout(sys.stderr):  # what the application prints must not get into the output
+                tasks = _check(plan.chosen, paths[plan.chosen], application, directory, out)
         else:
             _require_no_application(plan.chosen, setup is not None)
         plan.added_commands = list(tasks.removal()) if drop_tasks else ()

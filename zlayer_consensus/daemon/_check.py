@@ -28,7 +28,7 @@ def check_application(application: Application, config: NodeConfig, cluster_id: 
         return ReleaseCheck()
     with ExitStack() as cleanup:
         try:
-            saved = cleanup.enter_context(open_history(config.data_dir))
+            saved = cleanup.enter_context(open_history(config.data_dir, snapshots=config.data_dir))
         except NoLog:
             saved = NO_STATE
         checks_digest = bool(config.consensus.digest_interval)

@@ -41,7 +41,8 @@ def open_history(
     :param path: a backup or a data directory.
     :param first: an entry that has to follow the snapshot.
     :param before: an entry before which the state is needed.
-    :param snapshots: the directory of the node's snapshot store, if that is another one.
+    :param snapshots: the directory of the node's snapshot store, if that is another one. If it is ``path`` itself,
+        snapshots that are missing there count as lost.
     :raises CannotReplay: if an index cannot be reached, or the node has stores of its own.
     :raises NoLog: if there is no log.
     :raises StorageError: if the data is damaged, or cannot be read.
@@ -54,7 +55,7 @@ def open_history(
             raise CannotReplay(f"the node of {path} keeps data in {' and '.join(stores.values())}; replay a backup")
         else:
             files = cleanup.enter_context(closing(_OpenFiles()))
-            saved = _of_running_node(files, path, snapshots or path, min(wanted, default=None))
+            saved = _of_running_node(files, path, snapshots, min(wanted, default=None))
         for index in wanted:
             if index < saved.earliest_index:
                 earliest = f"the earliest entry that a replay can reach is {saved.earliest_index}"
@@ -106,7 +107,7 @@ class _OpenFiles(RealFileSystem):
             os.close(self._descriptors.popitem()[1])
 
 
-def _of_running_node(files: _OpenFiles, directory: str, snapshots: str, wanted: int | None) -> SavedState:
+def _of_running_node(files: _OpenFiles, directory: str, snapshots: str | None, wanted: int | None) -> SavedState:
     for _ in range(_RETRIES):
         with suppress(StorageError):
             return _of_directory(files, directory, snapshots, wanted)
@@ -114,18 +115,19 @@ def _of_running_node(files: _OpenFiles, directory: str, snapshots: str, wanted: 
     return _of_directory(files, directory, snapshots, wanted)
 
 
-def _of_directory(files: _OpenFiles, directory: str, snapshots: str, wanted: int | None) -> SavedState:
+def _of_directory(files: _OpenFiles, directory: str, snapshots: str | None, wanted: int | None) -> SavedState:
     """Check a directory as the start of its node does, and choose the snapshot.
 
     :param wanted: an entry that should follow the snapshot. If that is impossible, the oldest usable one is chosen.
     """
-    found, _ = list_snapshots(files, snapshots)  # first, because the log always reaches a snapshot that was published
+    store = snapshots or directory
+    found, _ = list_snapshots(files, store)  # first, because the log always reaches a snapshot that was published
     identity, findings = examine_log(files, directory)
     log = findings.index
     if found and found[-1].damage is not None:
         raise found[-1].damage
-    if log.purged.index and not files.exists(f"{snapshots}/snap"):
-        raise CannotReplay(f"{snapshots} has no directory snap; name the directory of the node's snapshot store")
+    if log.purged.index and snapshots != directory and not files.exists(f"{store}/snap"):
+        raise CannotReplay(f"{store} has no directory snap; name the directory of the node's snapshot store")
     newest = found[-1].manifest if found else None
     check_owner(identity, newest)
     # The snapshots by their index, where None stands for the initial state.
