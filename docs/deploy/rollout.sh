@@ -89,11 +89,12 @@ fi
 hold "$replicas" || exit
 trap 'halt "The script was interrupted."' INT TERM
 kubectl apply -f kubernetes.yaml && revision=$(wanted_revision) || halt "kubernetes.yaml was not applied."
+pause=$(get .spec.minReadySeconds) || halt "Kubernetes cannot be reached."
 while hold $n || halt "Kubernetes cannot be reached."; do
     # Kubernetes would wait for the first pod, which cannot get ready without the others.
     if [ -n "$stopped" ]; then kubectl delete pods -l app=zconsensus; fi
     echo "Waiting for zconsensus-$n."
-    await && sleep "$(get .spec.minReadySeconds)" && await # the second look sees what calls have done meanwhile
+    await && sleep "${pause:-0}" && await # the second look sees what calls have done meanwhile
     outcome=$?
     [ $outcome = 0 ] || break
     if [ $n = 0 ]; then

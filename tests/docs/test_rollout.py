@@ -31,7 +31,6 @@ date() { ask date; }
 . "$0"
 """
 """These commands send their arguments to the model, and run the shell code that comes back."""
-MIN_READY_SECONDS = 40
 LONG_AGO = -10_000
 
 
@@ -70,6 +69,8 @@ class StatefulSet:
     is_restarting: bool = False
     """Whether a container that crashes is running again when its log is read."""
     can_apply: bool = True
+    min_ready_seconds: int = 40
+    """Kubernetes leaves out the field if this is 0."""
     on_replacement: Callable[[], object] = lambda: None
 
     def __post_init__(self) -> None:
@@ -105,7 +106,7 @@ class StatefulSet:
             for n in reversed(range(self.partition, len(self.pods))):
                 if self.pods[n] != self.revisions[-1]:
                     self.replace(n)
-                if not self.is_ready(n, MIN_READY_SECONDS):
+                if not self.is_ready(n, self.min_ready_seconds):
                     break
             self.most_down = max(self.most_down, sum(not self.is_up(n) for n in range(len(self.pods))))
 
@@ -149,7 +150,7 @@ class StatefulSet:
             case ["get", "statefulset/zconsensus", "-o", path]:
                 return 0, {
                     ".spec.replicas": len(self.pods),
-                    ".spec.minReadySeconds": MIN_READY_SECONDS,
+                    ".spec.minReadySeconds": self.min_ready_seconds or "",
                     ".metadata.generation": 1,
                     ".status.updateRevision": self.revisions[-1].name,
                     ".status.updatedReplicas": self.pods.count(self.revisions[-1]),
@@ -174,8 +175,8 @@ class StatefulSet:
 
     def execute(self, command: str, *arguments: str) -> tuple[int, object]:
         if command == "sleep":
-            self.advance(int(arguments[0]))
-            return 0, ""
+            self.advance(sum(map(int, arguments)))
+            return int(not arguments), ""
         return (0, self.now) if command == "date" else self.kubectl(list(arguments))
 
     def roll_out(self, **variables: str) -> int:
@@ -207,6 +208,11 @@ def test_good_release_replaces_one_pod_at_a_time(size: int) -> None:
     assert cluster.replaced == [f"{n} new" for n in reversed(range(size))]
     assert (cluster.most_down, cluster.partition) == (1, 0)
     assert cluster.output.endswith("The release is deployed.\n")
+
+
+def test_good_release_is_deployed_without_min_ready_seconds() -> None:
+    cluster = StatefulSet(NEW, min_ready_seconds=0)
+    assert (cluster.roll_out(), cluster.pods) == (0, [NEW] * 3)
 
 
 @pytest.mark.slow
