@@ -1,6 +1,6 @@
 """``python -m benchmarks [PART ...]``: measure clusters of real nodes; ``make bench`` does it.
 
-Each part is described in ``docs/concepts/performance.rst``, and ``wan`` in ``docs/howto/regions.rst``.
+Each part is described in ``docs/concepts/performance.rst``, ``docs/howto/regions.rst`` or ``benchmarks/README.md``.
 """
 
 from __future__ import annotations

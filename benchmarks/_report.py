@@ -28,6 +28,8 @@ DIRECTORY: Final = ROOT / "docs" / "benchmark"
 _RESULTS: Final = "results.json"
 _SUMMARIZED: Final = ("protocols", "requests")
 """The parts whose rows are too many for the manual, which shows only their ratios."""
+_PRINTED_ONLY: Final = ("coordination", "live", "sqlite", "keys")
+"""The parts that the manual does not show. ``benchmarks/README.md`` describes them."""
 _ROLE_NAMES: Final = {"leader": "the leader", "follower": "a follower"}
 _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 
@@ -228,7 +230,9 @@ def load() -> dict[str, Any]:
 
 
 def save(part: str, about: Mapping[str, str], rows: Sequence[Row]) -> None:
-    """Put the results of one part into the documentation, in place of earlier ones."""
+    """Put the results of one part into the documentation, in place of earlier ones, if it shows them."""
+    if part in _PRINTED_ONLY:
+        return
     results = load()
     results[part] = {"about": about, "rows": [_short(row) for row in rows]}
     DIRECTORY.mkdir(exist_ok=True)
@@ -264,7 +268,7 @@ def render(results: Mapping[str, Any]) -> dict[str, str]:
     }
     for part, columns in TABLES.items():
         rows = results.get(part, {}).get("rows")
-        if part not in _SUMMARIZED:
+        if part not in (*_SUMMARIZED, *_PRINTED_ONLY):
             files[f"{part}.csv"] = _table(columns, rows or [{}])  # a table needs a row, even before its measurement
         if part in _CHARTS:
             files[f"{part}.svg"] = _CHARTS[part](rows) if rows else '<svg xmlns="http://www.w3.org/2000/svg"/>\n'
@@ -332,14 +336,6 @@ def _draw_proposals(rows: Sequence[Row]) -> str:
     return draw("Commands per second by the number of outstanding ones", panels)
 
 
-def _draw_keys(rows: Sequence[Row]) -> str:
-    panels = [
-        Panel("Seconds until the node is ready", "keys", _lines(rows, "keys", "start_s")),
-        Panel("Memory (MB)", "keys", _lines(rows, "keys", "memory_mb")),
-    ]
-    return draw("Start and memory by the number of keys", panels)
-
-
 def _draw_kills(rows: Sequence[Row]) -> str:
     panels = []
     for failure in dict.fromkeys(row["failure"] for row in rows):
@@ -364,7 +360,6 @@ def _draw_wan(rows: Sequence[Row]) -> str:
 _CHARTS: Final[Mapping[str, Callable[[Sequence[Row]], str]]] = {
     "requests": _draw_requests,
     "proposals": _draw_proposals,
-    "keys": _draw_keys,
     "kills": _draw_kills,
     "wan": _draw_wan,
 }
