@@ -11,7 +11,8 @@ from ...storage import Identity
 from .._inodes import SECTOR
 from ._logs import LogStep
 
-_MEMBERSHIP = Membership.initial(Member(each, bytes([each]) * 16, f"host-{each}:7001") for each in (1, 2, 3))
+MEMBERSHIP = Membership.initial(Member(each, bytes([each]) * 16, f"host-{each}:7001") for each in (101, 102, 103))
+"""The members in every log and snapshot. The node of the stores is not one, since its incarnation is not known here."""
 _TIME_MS = 1_700_000_000_000
 _KINDS = (EntryKind.COMMAND, EntryKind.COMMAND, EntryKind.COMMAND, EntryKind.CONFIG, EntryKind.NOOP, EntryKind.SESSION)
 
@@ -42,7 +43,7 @@ class Script:
             self.terms[index] = self.term
             kind = self.rng.choice(_KINDS)
             content = self.rng.choice((self.rng.randbytes, bytes, self._sparse))(size)
-            payload = _MEMBERSHIP.encode() if kind == EntryKind.CONFIG else content
+            payload = MEMBERSHIP.encode() if kind == EntryKind.CONFIG else content
             made.append(Entry.make(index, self.term, kind, payload, _TIME_MS + index, index))
         return tuple(made)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Literal
 
-from ...raft import LogId, Member, Membership, SnapshotPoint
+from ...raft import LogId, SnapshotPoint
 from ...storage import (
     FileStateMachine,
     FunctionStateMachine,
@@ -19,6 +19,7 @@ from ...storage import (
 from .._simfs import SimulatedFileSystem
 from ._explore import CrashSubject, Workload
 from ._logs import GatedExecutor, outcome
+from ._scripts import MEMBERSHIP
 
 MakeMachineStore = Callable[[SimulatedFileSystem, IExecutor], IStateMachineStore]
 """Makes a store, not open, whose blocking work runs on the executor. Its state machine is not used."""
@@ -59,9 +60,7 @@ class SnapshotStep:
 
 def content(index: int, term: int = 2, chunks: int = 4, size: int = 300) -> SnapshotContent:
     """Make a snapshot whose content is unique for its position."""
-    # The node of the store is not among the members, since its incarnation is not known here.
-    members = Membership.initial(Member(each, bytes([each]) * 16, f"host-{each}:7001") for each in (101, 102, 103))
-    point = SnapshotPoint(LogId(term, index), members, 1000 + index)
+    point = SnapshotPoint(LogId(term, index), MEMBERSHIP, 1000 + index)
     seed = sha256(b"%d %d" % (index, term)).digest()
     # With an empty chunk, and one of zeros.
     made = (b"", bytes(size), *(seed * (size // 32 + 1) for _ in range(chunks)))
