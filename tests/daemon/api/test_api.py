@@ -415,9 +415,9 @@ class StatusTests(ApiTestCase):
         self.assertEqual(lag, [("2", 0, "replicate", 0.25), ("3", 1, "probe", None)])
 
     def test_status_reports_the_state_digest_comparison(self) -> None:
-        self.node.digest = DigestStatus("kind", 128, 64, "", 2, 32, 96)
+        self.node.digest = DigestStatus("kind", 128, 64, "", 2, 32, 96, 160)
         expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": "", "alarms": 2}
-        expected |= {"started_after": 32, "compared": 96}
+        expected |= {"started_after": 32, "compared": 96, "hashing": 160}
         self.assertEqual(self.request("GET", "/v1/status").json["digest"], expected)
 
     def test_problem_metric_disappears_with_the_problem(self) -> None:
