@@ -3,17 +3,17 @@
 This module uses the following terms. "Releases" in ``docs/internals/evaluation.rst`` has the complete rules.
 
 - A *release* is one version of the code of a replicated class. During a deploy, members have different releases.
-- Commands run only at the leader. The *leading* release is the one that the state records as running them. A leader
-  with another release first *takes over*: it runs its migrations, and records its release as the leading one.
+- Commands run only at the leader. The replicated state records which release runs them; that is the *leading* release.
+  A leader with a different release first *takes over*: it runs its migrations, and records its own release as leading.
 - A *handover* is a transfer of leadership to a member with a better release, usually a newer one.
-- A new release is *on probation* at first. It *passes* when it has led for ``probation`` seconds, or when all voters
-  have it. It *fails* if its methods raise unexpected exceptions too often, or if it repeatedly loses the leadership.
-  Members with other releases are then preferred as the leader.
+- A new release is *on probation* at first. The release *passes* when it has led for ``probation`` seconds, or when all
+  voters run it. The release *fails* if its methods raise unexpected exceptions too often, or if it repeatedly loses the
+  leadership. After a failure, members with other releases are preferred as the leader.
 - A *trial* is the record of a release that is on probation or has failed. A release that has passed has no trial.
-- The *share* of a method is the fraction of its calls that have failed. A new release is measured against the shares of
-  the releases that have passed, so that it is not blamed for old bugs.
+- The *share* of a method is the fraction of its calls that have failed. A new release's shares are compared with those
+  of releases that have passed, so that old bugs do not count against the new release.
 - A release is *stale* if it has never led, and lacks a migration of the leading release. It is presumably older code.
-- The *verdicts* are the part of the replicated state that has the trials, the shares, and the list of stale releases.
+- The *verdicts* are the part of the replicated state that holds the trials, the shares, and the list of stale releases.
 """
 
 from __future__ import annotations
@@ -37,18 +37,20 @@ from .._execution._runner import still_running_error
 from ._failure_shares import AT_ONE_MEMBER, LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 
 _MAX_HANDOVERS: Final = 3
-"""A release fails if it was given the leadership this many times, and has lost it each time before it passed."""
+"""A release fails probation after this many handovers to it, if it lost the leadership each time while still on
+probation."""
 _KEPT_TRIALS: Final = 50
 """The maximum number of trials, and of stale releases, that the verdicts keep. The oldest are dropped."""
 _SHARES_SECONDS: Final = 2.0
-"""The minimum time between two updates of the shares in the log. It is limited because commands wait for each
-update."""
+"""The minimum seconds between two updates of the shares in the log. Updates are rate-limited because each update delays
+commands."""
 
 
 class Probation(Part):
     """Counts how often the methods of this member's release fail. At the leader, it also decides on the verdicts.
 
-    This class appends nothing itself. It offers its decisions as :attr:`verdict`, which ``_takeover`` appends.
+    This class does not write to the log. It exposes its decisions as :attr:`verdict`, and the module ``_takeover``
+    appends them.
 
     :param changed: called when there is a new :attr:`verdict`.
     """
@@ -65,25 +67,24 @@ class Probation(Part):
         self._machine = machine
         self._changed = changed
         self._decided = 0, Verdicts({}, {})
-        """The term in which this member last changed the verdicts as the leader, and the verdicts that it decided
-        on."""
+        """This member's latest decision as the leader, as ``(term, verdicts)``."""
         self._announced = 0, ""
-        """The term and the target release's id of a handover that was counted in the release's trial, but has not
-        started yet. It keeps :meth:`may_hand_over` from counting the same handover twice."""
+        """``(term, target release id)`` of a handover that has been counted, but has not started yet. This keeps
+        :meth:`may_hand_over` from counting the same handover twice."""
         self._ends: tuple[int, float] | None = None
-        """The term in which this member leads with a release on probation, and the time at which the probation ends."""
+        """``(term, end time)`` of the probation period that this member last started as the leader."""
         self._shares: Mapping[str, Sample] = {}
         """The shares of the releases that have passed, by method, as of the last :meth:`review`."""
         self._shares_recorded_at = -inf
         self._calls, self._failures = Counter[str](), Counter[str]()
         """How many calls of each method have run at this member, and how many of them have failed."""
         self.is_counting = False
-        """Whether calls are counted, which they are while this member's release is the leading one. At other times, a
-        query may fail through no fault of this release, because of data that another release has written."""
+        """Whether calls are counted. They are counted only while this member's release is the leading release. At other
+        times, a query may fail merely because another release wrote the data."""
 
     @property
     def verdict(self) -> Verdicts | None:
-        """The verdicts that this leader has decided on, if the applied state does not have them yet; otherwise None.
+        """The verdicts that this leader has decided on, but that are not applied yet; None if there are none.
 
         The leader has to append them to the log before it runs any further command.
         """
@@ -99,7 +100,7 @@ class Probation(Part):
             self._changed()
 
     def _decide(self, release_id: str, trial: Trial | None) -> None:
-        """Decide on a new trial for a release. With None, remove its trial, which means that the release has passed.
+        """Set the trial of a release. A ``trial`` of None removes the trial, which marks the release as passed.
 
         This does nothing while an earlier change of the trials has not been applied yet.
         """
@@ -117,9 +118,9 @@ class Probation(Part):
     def may_hand_over(self, target: ReleaseStatus) -> bool:
         """Return whether leadership may be transferred now to a member that has the release ``target``.
 
-        A handover to a release that has neither passed nor failed is first counted in the log. That way, a release that
-        crashes whenever it leads fails after ``_MAX_HANDOVERS`` handovers, instead of getting them forever. While the
-        verdicts have to be updated first, this method returns False, and the caller asks again later.
+        If the target release has neither passed nor failed, the handover is first counted in the log. That way, a
+        release that crashes whenever it leads fails probation after ``_MAX_HANDOVERS`` handovers. This method returns
+        False until the updated verdicts are applied, so the caller has to ask again later.
         """
         own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
         gives_way = self.seconds_left() is not None and 0 < own.number < target.number
@@ -148,7 +149,7 @@ class Probation(Part):
     def review(self, voters: Mapping[int, ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
         """Start or end the probation of this member's release, and update the shares and the list of stale releases.
 
-        Call this regularly while this member leads, and has found no better voter to hand over to.
+        Call this regularly while this member leads, and no voter with a better release is available for a handover.
 
         :param voters: the release of each other voter, by node id; None for a voter that has not responded.
         :param learners: the releases of the learners that have responded. Their failures count towards the shares,
@@ -175,8 +176,8 @@ class Probation(Part):
         """Add a release to the list of stale releases in the verdicts, or remove it from that list.
 
         A stale release may have to take over, for example while all members with newer code are down. Releases are
-        ranked by the order in which they first led, so it would then count as the newest, and would keep the leadership
-        when those members return. A release on the list keeps its low rank instead.
+        ranked by the order in which they first led. The stale release would therefore rank as the newest, and would
+        keep the leadership when those members return. Listing the release as stale keeps its rank low.
         """
         latest = self._latest()
         if is_stale != (release_id in latest.stale):
@@ -197,11 +198,11 @@ class Probation(Part):
     # Failures
 
     def count(self, method: str, error: BaseException | None) -> None:
-        """Count a call of ``method`` that has run at this member, and has raised ``error``, or None if it has returned.
+        """Count a call of ``method`` at this member. ``error`` is the exception that the call raised, or None.
 
         A ``DomainError`` is a deliberate refusal, and counts as a success. A call whose error is not the release's
-        fault is not counted at all. If this member leads on probation, and the method fails too often, the release
-        fails.
+        fault is not counted at all. If the method fails too often while this member leads on probation, the release
+        fails probation.
         """
         if not self.is_counting:
             return
@@ -222,7 +223,7 @@ class Probation(Part):
             self._failures[method] //= 2
 
     def count_timer(self, method: str, call: bytes, error: BaseException | None) -> None:
-        """Count the first attempt of a call that was stored in the state to run later, such as a timer.
+        """Count the first attempt of a scheduled call, such as a timer.
 
         If this release cannot decode the call, that counts as a failure only if the previous release would have
         accepted the call.
@@ -233,7 +234,7 @@ class Probation(Part):
     def _is_at_fault(self, method: str, error: BaseException) -> bool:
         """Return whether an error counts against the release.
 
-        Errors of the toolkit's own methods do not count, and neither do a full disk or an exceeded limit of size.
+        Errors in the toolkit's own methods do not count. Neither does a full disk or an exceeded size limit.
         """
         if method.startswith(OWN_PREFIX):
             return False
@@ -244,18 +245,19 @@ class Probation(Part):
         return not (isinstance(error, ChangesTooLarge | StorageFull) or is_too_large(error))
 
     def unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
-        """Count a call that this release cannot decode as a failure, if the previous release would have accepted it.
+        """Count an undecodable call as a failure, if the previous release would have accepted the call.
 
-        Such a call shows that the release breaks existing clients. It counts only while this member leads on probation.
+        Such a call shows that the release breaks existing clients. The call counts only while this member leads on
+        probation.
         """
         if self.seconds_left() is not None and self._machine.was_accepted(method, call, is_query):
             self.count(method, UnknownCall(method, "the former release has accepted it"))
 
     def with_shares(self, own: ReleaseStatus) -> ReleaseStatus:
-        """Return this member's status ``own`` with its failure shares and its numbers of calls filled in.
+        """Return a copy of the status ``own``, with this member's failure shares and call counts filled in.
 
-        A share is included only if it exceeds ``LEAST_SHARE``. The number of calls is included for these methods, and
-        for the methods that have a share in the verdicts.
+        A share is included only if it exceeds ``LEAST_SHARE``. A method's call count is included if its share is
+        included, or if the verdicts have a share for the method.
         """
         shares = {name: round(count / self._calls[name], 3) for name, count in self._failures.items() if count}
         shares = {name: share for name, share in shares.items() if share > LEAST_SHARE}

@@ -2,7 +2,7 @@
 
 - ``_applied``: the state machine together with the applied index, and how both are loaded from a snapshot.
 - ``_recovery``: opens the log and the snapshots when the node starts.
-- ``_pauses``: lets other parts stop the applying of entries for a while.
+- ``_pauses``: lets other parts of the node pause the applier.
 - ``_sessions``: client sessions, which keep a repeated command from being applied twice.
 - ``_digests``, ``_digest_comparison``: compare hashes of the members' states, to find members that differ.
 - ``_disk_space``: watches the free disk space, and frees space when it runs out.

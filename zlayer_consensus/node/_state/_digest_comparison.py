@@ -1,7 +1,7 @@
 """Pure functions that compare the digests which the members report, to find states that have diverged (J-92).
 
 A *digest* is a hash of a member's state after a particular entry. Its *kind* names the algorithm that computed it.
-Digests of different kinds, as members may have during an upgrade, are never compared or counted together.
+During an upgrade, members may use different kinds. Digests of different kinds are never compared or counted together.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from ...network import DigestAt, DigestReply
 from ...raft import Membership, has_quorum
 
 FAILED = b""
-"""What a member reports in place of a digest that it could not compute, for example because the application raised.
+"""The placeholder for a digest that a member could not compute, for example because the application raised an
+exception.
 
-An upgrade finishes only after every member has reported a digest. If members whose hashing fails reported nothing, the
-upgrade that repairs the hashing could never finish.
+An upgrade finishes only after every member has reported a digest. Without this placeholder, a bug in the hashing would
+block the very upgrade that fixes the bug.
 """
 _HEAD = Struct("<QB")
 """The start of an encoded :class:`RecordedDigest`: the index of the entry, and the length of the digest. It is followed
@@ -28,9 +29,9 @@ by the digest, and then by the kind in UTF-8."""
 class RecordedDigest(NamedTuple):
     """A digest that all voters had after the entry with the index ``entry``.
 
-    The leader stores it in the log, as the payload of a later ``DIGEST`` entry. A node that replays its log can then
-    check its state against it. The entry that it describes was already committed, so the record is valid even if the
-    ``DIGEST`` entry that carries it is never committed.
+    The leader stores this record in the log, as the payload of a later ``DIGEST`` entry. A node that replays its log
+    can then check its state against the record. The record describes a committed entry, so it is valid even if the
+    ``DIGEST`` entry is never committed.
     """
 
     entry: int
@@ -86,15 +87,16 @@ def describe_difference(
     names: Mapping[int, str] | None = None,
     explain: Callable[[bytes, bytes], str] | None = None,
 ) -> str:
-    """Describe the newest entry after which members have different digests; return an empty string if there is none.
+    """Describe the most recent difference between the members' digests; return an empty string if there is none.
 
     An example is "node 3 differs from node 1 and node 2 after entry 120 (digests: ...)".
 
     Only the newest digest of each member is compared, because a member that differed earlier may agree again. The
-    exception is the member ``leader_id``: all its digests are used, so that a member that lags can be compared with it.
+    exception is the member ``leader_id``. Its older digests are used too, for comparison with lagging members.
 
     :param reports, names: the report and the name of each member, by node id.
-    :param explain: takes two digests of the kind that ``leader_id`` has, and names the parts of the state that differ.
+    :param explain: takes two digests, and names the parts of the state that differ. It is called only for the kind of
+        digest that ``leader_id`` uses.
     """
     digests: defaultdict[tuple[int, str], dict[int, bytes]] = defaultdict(dict)
     for node_id, report in sorted(reports.items()):

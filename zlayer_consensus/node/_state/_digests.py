@@ -1,9 +1,9 @@
 """Detects members whose states have diverged, by comparing *digests*, which are hashes of the state (J-92, H-80).
 
 From time to time, the leader appends a *request*: a ``DIGEST`` entry without a payload. Every member computes a digest
-of its state when it applies that entry, and the leader collects the digests. While they differ, the leader reports an
-alarm, and does not raise the *feature levels*. These are the versions of the toolkit and of the application at which
-the cluster works; raising them is the last step of an upgrade.
+of its state when it applies that entry, and the leader collects the digests. While the digests differ, the leader
+reports an alarm, and does not raise the *feature levels*. The feature levels are the toolkit version and the
+application version at which the cluster operates. Raising them is the last step of an upgrade.
 
 Each member also collects the others' digests itself, so it does not have to trust the leader's verdict. If a majority
 has a different digest, the member stops only if its state machine provides ``IStopsIfDiverged``. Stopping is not the
@@ -35,17 +35,17 @@ from ._digest_comparison import FAILED, RecordedDigest, describe_difference, maj
 
 _POLL_SECONDS = 0.25
 _FRESH_SECONDS = 2.0
-"""For this many seconds after it has computed a digest, a member keeps asking the others for theirs until it has enough
-of them. Digests that take longer are collected after the next ``digest_interval``."""
+"""After computing a digest, a member polls the others for their digests for at most this many seconds. Digests that are
+not ready by then are collected after the next ``digest_interval``."""
 _REST_FACTOR = 100
-"""After the leader has computed a digest, it waits this many times as long as that took before it requests another. For
-example, a digest that took 0.5 s is followed by a pause of at least 50 s."""
+"""The leader's minimum pause before it requests another digest, as a multiple of the time that its last digest took.
+For example, a digest that took 0.5 s is followed by a pause of at least 50 s."""
 _URGENT_REST_FACTOR, _URGENT_REST_SECONDS = 4, 0.5
 """When a digest is needed soon, for example to raise the feature levels, ``_URGENT_REST_FACTOR`` replaces
-``_REST_FACTOR``. While the feature levels wait to be raised, the pause is also at least ``_URGENT_REST_SECONDS``."""
+``_REST_FACTOR``. If the digest is needed for the feature levels, the pause is at least ``_URGENT_REST_SECONDS``."""
 _SKIP_FACTOR = 2
-"""After a member has computed a digest, it ignores requests for this many times as long as that took. Otherwise a
-member that lags could spend all its time on hashing, and never catch up."""
+"""How long a member ignores requests after computing a digest, as a multiple of the time that the digest took.
+Otherwise a member that lags could spend all its time on hashing, and never catch up."""
 _HASHING, _COMPARING = "hashing the state", "comparing digests"
 
 
@@ -78,53 +78,54 @@ class Digests(Part):
         self._entry = 0
         """The index of the last applied entry that requested a digest; 0 if there was none since :meth:`forget`."""
         self._recorded = 0
-        """The index of the entry whose digest was last recorded in the log, as far as this node has applied the log."""
+        """The index of the entry that the last applied record describes."""
         self.members_differ = False
-        """Whether this node has seen members differ, and has not seen them agree since."""
+        """Whether this node has found a difference between the members' digests that is still unresolved."""
         self._hashing: Deferred[None] | None = None
         self._hashing_at = 0
         """The index of the entry whose digest is being computed now, or 0. Later entries can be applied meanwhile."""
         self._cost = 0.0
-        """The seconds that the last digest took: CPU time if the node has encoded and hashed the state itself, and
-        elapsed time if the state machine has computed the digest."""
+        """The seconds that the last digest took. This is CPU time if the node hashed the state itself, and elapsed time
+        if the state machine computed the digest."""
         self._hashed_at = float("-inf")
         """The time at which the last digest was finished."""
         self._agreed = 0
-        """The newest index at which a majority of the voters is known to have had the same digest as this node."""
+        """The newest index at which this node's digest is known to match that of a majority of the voters."""
         self._replayed = core.last.index
         """The index at which the replay ends: the last entry that was in the log when this node started, or the entry
-        that added this node. Requests up to it are ignored, since the others may have dropped those digests long
-        ago."""
+        that added this node. Requests up to this index are ignored, because the other members may have dropped those
+        digests long ago."""
         self._has_joined = core.last.index > 0
         # The following attributes are for the leader's part of the comparison.
         self._appended = 0, 0
         """Term and index of the last ``DIGEST`` entry that this node has appended."""
         self._all_reported = 0
-        """In the leader's last comparison, every member reported a digest for this index or for a later one."""
+        """As of the leader's last comparison, every member had reported a digest for at least this index."""
         self._alarm = ""
         self.alarms = 0
         """How often this node has raised an alarm as the leader. A difference that persists counts once."""
         self._is_wanted = False
         """Whether the leader should compare at its next poll, without waiting for ``digest_interval``."""
         self._wanted_after = 0
-        """The index of an entry after which a new digest is needed soon; see :meth:`compare_soon`."""
+        """A digest is needed soon for an entry later than this index; see :meth:`compare_soon`."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
         """Report to the core that all members had the same state after entry ``index``, so the feature levels may rise.
 
-        An index of 0 keeps the levels from rising, and 0 is reported instead until this node has replayed its log. The
-        reason is that a new version of the application may fail while it replays an old entry. If the levels had risen
-        by then, the old version could not be started again either, because it does not support the new levels.
+        An index of 0 keeps the levels from rising. Until this node has replayed its log, the method reports 0 instead
+        of ``index``, because a new version of the application may still fail on an old entry. If the levels had already
+        risen, a rollback would be impossible: the old version does not support the new levels.
         """
         self._agree_at = index
         self._replaying = self._state.index < self._replayed
         self._core.states_agree(0 if self._replaying else index)
 
     def has_agreed_after(self, index: int) -> bool:
-        """Return whether this node has agreed with a majority at an entry after ``index``, and knows of no difference.
+        """Return whether this node has matched the majority's digest for an entry later than ``index``.
 
-        If digests are not compared at all, the result is always True.
+        The result is False while a difference between members is unresolved. If digests are not compared at all, the
+        result is always True.
         """
         return not self._enabled or (self._agreed > index and not self.members_differ)
 
@@ -133,7 +134,7 @@ class Digests(Part):
 
         The leader still pauses between two requests for digests; see ``_REST_FACTOR`` and ``_URGENT_REST_FACTOR``.
 
-        :param after: the index of an entry after which a new digest is needed, even if the state has not changed.
+        :param after: require a digest for an entry later than this index, even if the state has not changed.
         """
         self._is_wanted, self._wanted_after = self._core.leads, max(after, self._wanted_after)
 
@@ -145,7 +146,7 @@ class Digests(Part):
     # This node's digests.
 
     def configured(self, index: int, membership: Membership) -> None:
-        """Handle an applied configuration entry. If it adds this node to an existing cluster, drop all digests.
+        """Handle an applied configuration entry. If the entry adds this node to an existing cluster, drop all digests.
 
         A new member applies the earlier entries with its own code, which may be newer than the code that first applied
         them. So these entries count as a replay, like those after a restart, and the leader requests a new digest.
@@ -157,7 +158,7 @@ class Digests(Part):
                 self.forget()
 
     def truncated(self, after: int) -> None:
-        """Handle a truncation of the log after index ``after``, which also ends the replay at that index at the latest.
+        """Handle a truncation of the log after index ``after``. Later entries no longer count as part of the replay.
 
         The entries that replace the removed ones are new, so their requests for digests must not be ignored.
         """
@@ -166,8 +167,8 @@ class Digests(Part):
     def apply(self, payload: bytes) -> None:
         """Handle the ``DIGEST`` entry that was just applied. If it is a request, start to compute a digest.
 
-        An entry with a payload is a record, and is only noted. A request is ignored while this node replays its log,
-        and during or shortly after another digest, so that a member that lags can catch up.
+        An entry with a payload is a record, and needs no new digest. Requests are ignored while this node replays its
+        log. They are also ignored during and shortly after another digest, so that a lagging member can catch up.
         """
         if payload:
             if record := RecordedDigest.decode(payload):
@@ -217,7 +218,7 @@ class Digests(Part):
         self._hashing, self._hashing_at = None, 0
 
     def forget(self) -> None:
-        """Drop this node's digests, and cancel one in progress, for example because a snapshot has replaced the state.
+        """Drop this node's digests and cancel any hashing in progress, for example after a snapshot was installed.
 
         The leader notices that this member lacks a digest, and requests a new one.
         """
@@ -229,8 +230,8 @@ class Digests(Part):
     def report(self) -> DigestReply:
         """Return this node's latest digests, for comparison with those of other members.
 
-        The reply also has the index up to which this node has finished all digests. If a digest for a request up to
-        that index is missing, the leader knows that it will never come.
+        The reply also states the index up to which this node has handled all requests. So the leader knows that a
+        missing digest at or below that index will never come.
         """
         passed = self._hashing_at - 1 if self._hashing_at else self._state.index
         return DigestReply(self._kind, tuple(self._kept), passed)
@@ -366,11 +367,11 @@ class Digests(Part):
             self._driver.propose([NewEntry(payload, EntryKind.DIGEST) for payload in payloads])
 
     def _is_missed(self, reports: dict[int, DigestReply]) -> bool:
-        """Return whether a member has applied the last request without computing a digest, so that another is needed.
+        """Return whether a member has skipped the last request for a digest, so that a new request is needed.
 
-        A member that is receiving a snapshot is ignored. It gets no entries during the transfer, so a new request might
-        be purged from the log before it reaches that member. The member would then need another snapshot, and would
-        miss the new request, too.
+        A member that is receiving a snapshot is ignored. Such a member gets no entries during the transfer, so a new
+        request might be purged from the log before reaching the member. The member would then need another snapshot,
+        and would miss the new request, too.
         """
         receiving = {peer for peer, progress in self._core.progress().items() if progress.state == "snapshot"}
         return self._entry > 0 and any(
@@ -380,7 +381,7 @@ class Digests(Part):
         )
 
     def _compared_at(self, report: DigestReply | None) -> int:
-        """Return the index of the newest digest in a member's report, or 0 if this node has none for that index."""
+        """Return the index of the newest digest in ``report``, or 0 if this node has no digest for that index."""
         if report is None:
             return 0
         # Digests of another kind can never be compared, so such a member counts as up to date, and delays nothing.
@@ -390,7 +391,7 @@ class Digests(Part):
         return newest if any(at.index == newest for at in self._kept) else 0
 
     def _set_alarm(self, alarm: str) -> None:
-        """Report that members differ, with ``alarm`` as the description. An empty ``alarm`` resolves that problem."""
+        """Report that members differ, with ``alarm`` as the description. An empty string clears the alarm."""
         if alarm:
             self.alarms += not self._alarm
             self._problems.report(DetectedProblem(STATES_DIFFER, f"finds that {alarm}"))

@@ -1,9 +1,9 @@
-"""Notices that disk space is running out before writes fail, and frees as much space as possible (S-10, S-11).
+"""Detects low disk space before writes fail, and frees as much space as possible (S-10, S-11).
 
 Two *reserves* of disk space are allocated in advance, so that other programs cannot take them. The log store writes to
 the log's reserve when the disk is full. The snapshot reserve provides room for the next snapshot.
 
-The node checks its disk once a second, and also after it has applied many bytes. It is in one of three states::
+The node checks its disk once a second, and also after it has applied many bytes. The disk is in one of three states::
 
               space is short                 still short after reclaiming
     enough  ----------------->  reclaiming  ----------------------------->  full
@@ -11,14 +11,14 @@ The node checks its disk once a second, and also after it has applied many bytes
       |            enough           |              enough for 5 s            |
       +-----------------------------+----------------------------------------+
 
-Space is *short* if less is free than the sum of ``low_space_bytes``, the log's next segment, and what the next snapshot
-needs beyond the snapshot reserve. It is also short if a snapshot from the leader does not fit, because this node can
-accept no later entries without that snapshot. Neither condition depends on earlier checks, so a node that restarts
-comes to the same conclusion.
+The node needs free space for ``low_space_bytes``, the log's next segment, and the part of the next snapshot that
+exceeds the snapshot reserve. With less free space than that, space is *short*. Space is also short if a snapshot from
+the leader does not fit, because this node can accept no later entries without that snapshot. Neither condition depends
+on earlier checks, so a restart does not change the result.
 
 *Reclaiming* removes all snapshots except the newest, and purges the entries that the newest snapshot covers. The most
-recent of these entries are kept if possible. Another member whose disk was full a moment ago still needs them, and
-would have no room to receive a snapshot instead.
+recent of these entries are kept if possible. They may be needed by a member whose own disk was recently full, and that
+has no room to receive a snapshot.
 
 While the disk is *full*, a leader transfers leadership if it can, and otherwise accepts only commands that free space.
 The node reclaims every second, and takes new snapshots as it applies further entries. So after a command has deleted
@@ -44,28 +44,28 @@ from .._driver import Driver
 from ._applied import AppliedState
 
 RESERVE_BATCH_BYTES = 4 << 10
-"""While disks are full, no further proposal is added to a batch that has this many bytes. The batch has to fit into
-what is left of the log's reserve."""
+"""While disks are full, a batch is closed once it reaches this many bytes. The batch has to fit into what is left of
+the log's reserve."""
 SPACE_RETRY_SECONDS = 0.01
-"""How soon to check again while proposals wait because of :attr:`DiskSpaceMonitor.holds_proposals_back`."""
+"""The retry interval for proposals that are delayed by :attr:`DiskSpaceMonitor.holds_proposals_back`."""
 _CHECK_INTERVAL = 1.0
 """Seconds between two regular checks of the disk."""
 _RECOVERY_SECONDS = 5.0
-"""A full disk must have enough space for this many seconds before it stops counting as full. The delay keeps the node
-from switching back and forth between the two states."""
+"""A disk stops counting as full once it has had enough space for this many seconds. The delay prevents flapping between
+the two states."""
 _SNAPSHOT_FROM, _SNAPSHOT_TO = 2.0, 30.0
-"""The shortest and the longest pause, in seconds, between two attempts to take a snapshot while the disk is full. The
-pause doubles with each attempt, and returns to the shortest after a snapshot has succeeded."""
+"""The minimum and maximum backoff, in seconds, between attempts to take a snapshot while the disk is full. The backoff
+doubles with each attempt, and returns to its minimum after a successful snapshot."""
 _OTHERS_TO = 300.0
-"""The longest pause, in seconds, between the snapshots that a leader takes for other members whose disks are full. This
-pause also grows after snapshots that succeed, because they may still be too large for those members."""
+"""The maximum backoff, in seconds, between the snapshots that a leader takes for members with full disks. This backoff
+grows even after a successful snapshot, because the snapshot may still be too large for those members."""
 _LOW_SPACE_DIVISOR, _PENDING_DIVISOR = 8, 16
 """These adapt the settings to a small file system. ``low_space_bytes`` and ``snapshot_bytes_since_last`` are limited to
 an eighth of the file system's size, and ``max_pending_bytes`` to a sixteenth."""
 _SNAPSHOT_FILES = 32 << 10
 """Bytes that the files of a snapshot take in addition to their contents."""
 _CHECK_DIVISOR = 8
-"""The disk is checked again as soon as entries of ``low_space_bytes / _CHECK_DIVISOR`` bytes have been applied."""
+"""An extra check runs when ``low_space_bytes / _CHECK_DIVISOR`` bytes have been applied since the last check."""
 _KEPT_DIVISOR = 2
 """Reclaiming tries to keep the newest ``low_space_bytes / _KEPT_DIVISOR`` bytes of the log, even if a snapshot covers
 these entries."""
@@ -74,15 +74,15 @@ _TRAILING_DIVISOR = 4
 that lags can catch up without the snapshot. Keeping many more would not help, because applying a byte of the log takes
 longer than installing a byte of a snapshot."""
 _LOG_DIVISOR = 2
-"""A snapshot that is being written must leave ``low_space_bytes / _LOG_DIVISOR`` bytes free for new log entries, or
-half of the free space if that is less. The second limit allows a snapshot even on an almost full disk, because without
-a snapshot no entry could ever be purged."""
+"""While a snapshot is written, some space must stay free for new log entries: ``low_space_bytes / _LOG_DIVISOR`` bytes,
+or half of the free space, whichever is less. The second limit allows a snapshot even on an almost full disk, because
+without a snapshot no entry could ever be purged."""
 
 
 class _Attempts:
-    """Schedules repeated attempts to take a snapshot. The pause between two attempts doubles each time.
+    """Schedules attempts to take a snapshot, with exponential backoff.
 
-    :param longest: the longest pause, in seconds.
+    :param longest: the maximum pause between two attempts, in seconds.
     """
 
     def __init__(self, longest: float) -> None:
@@ -90,12 +90,12 @@ class _Attempts:
         self.start_over()
 
     def start_over(self) -> None:
-        """Make the next attempt due at once, and reset the pause after it to the shortest one."""
+        """Restart the backoff: the next attempt is due immediately, and the pause returns to its minimum."""
         self._at = 0.0
         self.shorten()
 
     def shorten(self) -> None:
-        """Reset the pause after the next attempt to the shortest one, without changing when that attempt is due."""
+        """Reset the backoff to its minimum, but do not reschedule the next attempt."""
         self._pauses = backoff(_SNAPSHOT_FROM, self._longest)
 
     def is_due(self, now: float) -> bool:
@@ -110,8 +110,8 @@ class DiskSpaceMonitor(Part):
 
     :param start_snapshot: starts a snapshot, unless one is under way.
     :param snapshot_under_way: returns whether a snapshot is under way.
-    :param waits_for_room: if a snapshot from the leader does not fit on the disk, returns how many of its bytes remain
-        to be received; otherwise returns 0.
+    :param waits_for_room: returns 0, unless a snapshot from the leader does not fit on the disk. In that case, it
+        returns the number of bytes that remain to be received.
     """
 
     def __init__(
@@ -142,22 +142,23 @@ class DiskSpaceMonitor(Part):
         self._short_at = 0.0
         """The time of the last check at which space was still short after reclaiming."""
         self._may_reclaim = True
-        """Whether the next check may reclaim space. Reclaiming ends with another check, so without this flag, the two
-        would repeat without a pause while space is short."""
+        """Whether the next check may reclaim space. Reclaiming ends with another check, so without this flag, checking
+        and reclaiming would form a busy loop while space is short."""
         # Results of the last check.
         self.measurements = 0
-        """How many times the free space has been measured. Other parts use it to notice a new measurement."""
+        """How many times the free space has been measured. Other parts watch this counter to notice a new
+        measurement."""
         self.free: int | None = None
         """Bytes that are free; None before the first check."""
         self.needed = 0
-        """Bytes that must be free for the disk not to be full."""
+        """The minimum number of free bytes. With fewer, space is short."""
         self.spare: int | None = None
         """``free - needed``, as last measured while no snapshot was under way; None before the first measurement."""
         self._segments: tuple[tuple[int, int], ...] = ()
         self._low = config.low_space_bytes
         self.log_due = config.snapshot_bytes_since_last
-        """The bytes of new entries after which a snapshot is due: ``snapshot_bytes_since_last``, or less on a small
-        file system."""
+        """A snapshot is due after this many bytes of new entries. The value is ``snapshot_bytes_since_last``, or less
+        on a small file system."""
         self.most_pending = config.max_pending_bytes
         """The limit for the total size of pending proposals: ``max_pending_bytes``, or less on a small file system."""
         # Work under way.
@@ -173,7 +174,7 @@ class DiskSpaceMonitor(Part):
         self._fits = True
         """False if the last attempt to take a snapshot has failed, usually for lack of space."""
         self._covered = 0
-        """The value of ``AppliedState.bytes`` at the newest snapshot. The bytes beyond it were applied afterwards."""
+        """The value that ``AppliedState.bytes`` had when the newest snapshot was taken."""
 
     # Questions from other parts.
 
@@ -186,15 +187,15 @@ class DiskSpaceMonitor(Part):
     def writes_must_wait(self) -> bool:
         """Whether writes to the log should wait, because the log's reserve is running out.
 
-        They wait only for a snapshot that is under way or about to start, after which entries can be purged.
+        Writes wait only if a snapshot is under way or about to start, because entries can be purged afterwards.
         """
         return self._log_store.needs_purge and (self._snapshot_under_way() or self._is_urgent())
 
     def refusal(self) -> OutOfSpace | None:
-        """Return the error with which this leader refuses proposals because disks are full, or None if it does not.
+        """Return the error for new proposals while disks are full, or None if there is enough space.
 
-        It refuses them if its own disk is full, or if the voters that have space are no majority. The error does not
-        apply to proposals that free space.
+        The leader refuses proposals if its own disk is full, or if no majority of the voters has space. The error does
+        not apply to proposals that free space.
         """
         members = self._core.full_members
         return OutOfSpace(members, self.missing_bytes) if members else None
@@ -215,9 +216,9 @@ class DiskSpaceMonitor(Part):
     def keep_after(self, snapshot: Manifest, replay_from: int | None) -> int:
         """Return the index up to which the log may be purged, now that the new ``snapshot`` has been taken.
 
-        The index can be lower than the snapshot's, for two reasons. If the snapshot is large, a member that was away
-        for a while can then catch up from the log instead. And if the log reaches back to the previous snapshot, an
-        operator can replay the commands from there.
+        The index can be lower than the snapshot's, so that the log keeps extra entries. These entries serve two
+        purposes. A lagging member can catch up from the log instead of receiving a large snapshot. And an operator can
+        replay the commands since the previous snapshot.
 
         No extra entries are kept if space is short, if ``max_in_snapshot_log_to_keep`` is 0, or if the log store
         reports no segments, as a store in memory does.
@@ -236,7 +237,7 @@ class DiskSpaceMonitor(Part):
         return after
 
     def _before_newest(self, size: int) -> int:
-        """Return the index up to which the log can be purged so that whole segments of at least ``size`` bytes remain.
+        """Return the highest purge index that leaves at least ``size`` bytes of the log, in whole segments.
 
         The result is 0 if the whole log was smaller than ``size`` when it was last measured.
         """
@@ -256,7 +257,7 @@ class DiskSpaceMonitor(Part):
 
         That is the free space and the snapshot reserve together. Before the first measurement, there is no limit.
 
-        :param kept: bytes that must stay free, which are subtracted.
+        :param kept: the number of bytes that must stay free; it is subtracted from the result.
         """
         return 1 << 60 if self.free is None else self.free + self._store.reserved_bytes - kept
 
@@ -280,9 +281,10 @@ class DiskSpaceMonitor(Part):
     def snapshot_ended(self, covered: int | None = None, *, failed: bool = False) -> None:
         """Record that a snapshot was stored successfully, or that an attempt has ended without a snapshot.
 
-        :param covered: the value of ``AppliedState.bytes`` at the position of the new snapshot; None without one.
-        :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. The next attempt
-            may fail as well, so writes to the log do not wait for it to start.
+        :param covered: the value of ``AppliedState.bytes`` when the new snapshot was taken; None if there is no new
+            snapshot.
+        :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. After such a
+            failure, writes to the log do not wait for the next attempt to start, since that attempt may fail too.
         """
         if covered is not None:  # after a success, the next snapshot may follow soon
             self._covered = covered
@@ -312,8 +314,8 @@ class DiskSpaceMonitor(Part):
     def _target(self) -> int:
         """Return how many bytes should be free. With less, the log store reports that it is full.
 
-        Normally that is ``low_space_bytes``, as a margin for the writes until the next check, plus what the next
-        snapshot needs beyond the snapshot reserve.
+        Normally the target is ``low_space_bytes`` plus the part of the next snapshot that exceeds the snapshot reserve.
+        ``low_space_bytes`` is the margin for writes until the next check.
         """
         if self.free is None:
             return 0  # the size of the file system is not known yet
@@ -323,7 +325,7 @@ class DiskSpaceMonitor(Part):
         return max(self._low // 2, self._low + self._next_snapshot() - self._store.reserved_bytes)
 
     def _next_snapshot(self) -> int:
-        """Estimate the size of the next snapshot: that of the newest one, plus that of the entries applied since."""
+        """Estimate the next snapshot's size as the newest snapshot's size plus the bytes applied since then."""
         newest = self._store.newest()
         size = newest.size if newest is not None else 0
         return size + self._applied.bytes - self._covered
@@ -424,8 +426,8 @@ class DiskSpaceMonitor(Part):
     def _reserve_room(self) -> None:
         """Resize the snapshot reserve, so that it has room for the next snapshot.
 
-        While the disk is not full, the reserve includes a margin for the entries until the next check. With plenty of
-        space, it is made larger still, so that it rarely has to be resized. On a full disk, it has no margin.
+        Unless the disk is full, the reserve includes a margin for the entries that arrive before the next check. If
+        space is plentiful, the margin is larger, so that the reserve rarely has to be resized.
         """
         if self._reserving or self._snapshot_under_way():
             return
@@ -469,7 +471,7 @@ class DiskSpaceMonitor(Part):
     def _may_be_smaller(self) -> bool:
         """Return whether a snapshot can start now, and would cover entries that the newest snapshot does not.
 
-        Only such a snapshot can be smaller than the newest, because these entries may have deleted data.
+        Without new entries, no data can have been deleted, so a new snapshot could not be smaller.
         """
         if not self._applied.index or self._snapshot_under_way() or self._config.snapshot_policy == "never":
             return False
@@ -479,8 +481,8 @@ class DiskSpaceMonitor(Part):
     def _take_snapshot_for_others(self, now: float) -> None:
         """As the leader, take a snapshot from time to time while another member has a full disk and lacks entries.
 
-        Such a member cannot store the entries that it lacks, not even those that delete data. But it may have room for
-        a new snapshot, if that is smaller because of those deletions.
+        Such a member cannot store the entries that it lacks, not even those that delete data. But those deletions may
+        make a new snapshot small enough to fit on the member's disk.
         """
         full = [peer.match_index for peer in self._core.progress().values() if peer.full]
         if not full:

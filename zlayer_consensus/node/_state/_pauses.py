@@ -1,4 +1,4 @@
-"""Pauses the applying of entries, for work during which the state must not change.
+"""Pauses the applier while other work needs the state to stay unchanged.
 
 Heartbeats and replication continue during a pause.
 """

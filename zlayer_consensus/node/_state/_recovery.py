@@ -11,8 +11,8 @@ from ...storage import ILogStore, IStateMachineStore, check_node, check_owner, l
 async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
     """Open the log store and the snapshot store, check that they belong together, and return the core's initial state.
 
-    If the node crashed after it had stored a leader's snapshot, but before it had reset its log to that snapshot, the
-    log is reset now. The application's state is not loaded yet; see ``load_newest_snapshot``.
+    The node may have crashed between storing a leader's snapshot and resetting its log to that snapshot. In that case,
+    this function resets the log. The application's state is not loaded yet; see ``load_newest_snapshot``.
 
     :param node_id: the node's id in its configuration.
     :param name: the node's name in its configuration, or an empty string.

@@ -1,8 +1,8 @@
 """The path of a command: from its caller to the leader's log, and from there back to the caller as a result.
 
-- ``_ordered_calls``: keeps the calls of ``ConsensusNode.propose`` in order, and repeats them after temporary errors.
+- ``_ordered_calls``: keeps the calls of ``ConsensusNode.propose`` in order, and retries them after temporary errors.
 - ``_leader_work``: runs the application's functions that may run only while this node leads.
-- ``_proposals``, ``_batch_timer``: the queue of new proposals, and the timer that decides when a batch leaves it.
+- ``_proposals``, ``_batch_timer``: the queue of new proposals, and the timer that decides when to flush the queue.
 - ``_forward_client``, ``_forward_server``: the follower's and the leader's side of forwarding proposals to the leader.
 - ``_forwarder``: the interface through which the other modules use ``_forward_client``.
 - ``_applier``: applies committed entries.
@@ -12,7 +12,8 @@ These modules use the following terms:
 
 - A *proposal* is a request to append an entry, usually a command, to the log (see ``Proposal``). Its *outcome* is its
   result or its error.
-- The *core* is the Raft algorithm without I/O (``RaftCore``). The *driver* gives it input, and executes its effects.
+- The *core* is the Raft algorithm without I/O (``RaftCore``). The *driver* feeds input to the core, and executes the
+  effects that the core requests.
 - The *processor* executes the application's commands (``CommandProcessor``). The application is either a state machine,
   whose commands run at every member, or a *class*, whose commands run only at the leader.
 - A *turn* is one iteration of the reactor's loop. Long work is divided into *slices* of about 10 ms, so that the
