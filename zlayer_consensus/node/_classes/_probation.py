@@ -37,8 +37,8 @@ from .._execution._runner import still_running_error
 from ._failure_shares import AT_ONE_MEMBER, LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 
 _MAX_HANDOVERS: Final = 3
-"""A release fails probation after this many handovers to it, if it lost the leadership each time while still on
-probation."""
+"""The maximum number of handovers to a release that is on probation. If the release loses the leadership after each of
+these handovers, before it has passed, it fails probation."""
 _KEPT_TRIALS: Final = 50
 """The maximum number of trials, and of stale releases, that the verdicts keep. The oldest are dropped."""
 _SHARES_SECONDS: Final = 2.0
@@ -149,11 +149,13 @@ class Probation(Part):
     def review(self, voters: Mapping[int, ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
         """Start or end the probation of this member's release, and update the shares and the list of stale releases.
 
-        Call this regularly while this member leads, and no voter with a better release is available for a handover.
+        Call this regularly while this member leads, but not while a handover to a voter with a better release is
+        possible.
 
         :param voters: the release of each other voter, by node id; None for a voter that has not responded.
-        :param learners: the releases of the learners that have responded. Their failures count towards the shares,
-            because their queries may later be forwarded to a leader with a new release.
+        :param learners: the releases of the learners that have responded. Failures at learners count towards the
+            shares, too. A query that already fails at a learner may later be forwarded to a leader with a new release,
+            and the old bug should not count against that release.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         others = [each for each in voters.values() if each is None or each.id != own.id]
@@ -225,7 +227,7 @@ class Probation(Part):
     def count_timer(self, method: str, call: bytes, error: BaseException | None) -> None:
         """Count the first attempt of a scheduled call, such as a timer.
 
-        If this release cannot decode the call, that counts as a failure only if the previous release would have
+        A call that this release cannot decode is counted, as a failure, only if the previous release would have
         accepted the call.
         """
         if not isinstance(error, UnknownCall) or self._machine.was_accepted(method, call, is_query=False):

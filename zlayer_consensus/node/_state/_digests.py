@@ -35,14 +35,15 @@ from ._digest_comparison import FAILED, RecordedDigest, describe_difference, maj
 
 _POLL_SECONDS = 0.25
 _FRESH_SECONDS = 2.0
-"""After computing a digest, a member polls the others for their digests for at most this many seconds. Digests that are
-not ready by then are collected after the next ``digest_interval``."""
+"""The maximum time for which a member keeps polling for the other members' digests, after it has computed its own.
+Digests that are not ready by then are collected after the next ``digest_interval``."""
 _REST_FACTOR = 100
 """The leader's minimum pause before it requests another digest, as a multiple of the time that its last digest took.
 For example, a digest that took 0.5 s is followed by a pause of at least 50 s."""
 _URGENT_REST_FACTOR, _URGENT_REST_SECONDS = 4, 0.5
-"""When a digest is needed soon, for example to raise the feature levels, ``_URGENT_REST_FACTOR`` replaces
-``_REST_FACTOR``. If the digest is needed for the feature levels, the pause is at least ``_URGENT_REST_SECONDS``."""
+"""The leader's shorter pause for when a digest is needed soon, for example to raise the feature levels.
+``_URGENT_REST_FACTOR`` then replaces ``_REST_FACTOR``. If the digest is needed for the feature levels, the pause is at
+least ``_URGENT_REST_SECONDS``."""
 _SKIP_FACTOR = 2
 """How long a member ignores requests after computing a digest, as a multiple of the time that the digest took.
 Otherwise a member that lags could spend all its time on hashing, and never catch up."""
@@ -93,29 +94,31 @@ class Digests(Part):
         """The newest index at which this node's digest is known to match that of a majority of the voters."""
         self._replayed = core.last.index
         """The index at which the replay ends: the last entry that was in the log when this node started, or the entry
-        that added this node. Requests up to this index are ignored, because the other members may have dropped those
-        digests long ago."""
+        that added this node. Requests up to this index are ignored, because the other members may have dropped their
+        digests for these requests long ago."""
         self._has_joined = core.last.index > 0
         # The following attributes are for the leader's part of the comparison.
         self._appended = 0, 0
         """Term and index of the last ``DIGEST`` entry that this node has appended."""
         self._all_reported = 0
-        """As of the leader's last comparison, every member had reported a digest for at least this index."""
+        """The highest index such that every member has reported a digest for it or for a later index. The leader
+        updates it at each comparison. See :meth:`_compared_at` for special cases."""
         self._alarm = ""
         self.alarms = 0
         """How often this node has raised an alarm as the leader. A difference that persists counts once."""
         self._is_wanted = False
         """Whether the leader should compare at its next poll, without waiting for ``digest_interval``."""
         self._wanted_after = 0
-        """A digest is needed soon for an entry later than this index; see :meth:`compare_soon`."""
+        """The highest ``after`` that was passed to :meth:`compare_soon`. A digest for a later entry is needed soon."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
         """Report to the core that all members had the same state after entry ``index``, so the feature levels may rise.
 
         An index of 0 keeps the levels from rising. Until this node has replayed its log, the method reports 0 instead
-        of ``index``, because a new version of the application may still fail on an old entry. If the levels had already
-        risen, a rollback would be impossible: the old version does not support the new levels.
+        of ``index``. The reason is that a new version of the application may still fail on an old entry, and would then
+        have to be rolled back. A rollback is impossible once the levels have risen, because the old version does not
+        support the new levels.
         """
         self._agree_at = index
         self._replaying = self._state.index < self._replayed
@@ -149,7 +152,8 @@ class Digests(Part):
         """Handle an applied configuration entry. If the entry adds this node to an existing cluster, drop all digests.
 
         A new member applies the earlier entries with its own code, which may be newer than the code that first applied
-        them. So these entries count as a replay, like those after a restart, and the leader requests a new digest.
+        them. So these entries count as a replay, like those after a restart. Once this node has dropped its digests,
+        the leader notices that a digest is missing, and requests a new one.
         """
         if not self._has_joined and self._me.node_id in membership.members:
             self._has_joined = True

@@ -13,12 +13,12 @@ The node checks its disk once a second, and also after it has applied many bytes
 
 The node needs free space for ``low_space_bytes``, the log's next segment, and the part of the next snapshot that
 exceeds the snapshot reserve. With less free space than that, space is *short*. Space is also short if a snapshot from
-the leader does not fit, because this node can accept no later entries without that snapshot. Neither condition depends
-on earlier checks, so a restart does not change the result.
+the leader does not fit, because this node can accept no later entries without that snapshot. Whether space is short
+does not depend on earlier checks, so a node comes to the same conclusion after a restart.
 
 *Reclaiming* removes all snapshots except the newest, and purges the entries that the newest snapshot covers. The most
-recent of these entries are kept if possible. They may be needed by a member whose own disk was recently full, and that
-has no room to receive a snapshot.
+recent of these entries are kept if possible. Another member may lag because its own disk was recently full. If that
+member has no room to receive a snapshot, it needs these entries to catch up.
 
 While the disk is *full*, a leader transfers leadership if it can, and otherwise accepts only commands that free space.
 The node reclaims every second, and takes new snapshots as it applies further entries. So after a command has deleted
@@ -44,15 +44,15 @@ from .._driver import Driver
 from ._applied import AppliedState
 
 RESERVE_BATCH_BYTES = 4 << 10
-"""While disks are full, a batch is closed once it reaches this many bytes. The batch has to fit into what is left of
+"""The size at which a batch takes no further proposals while disks are full. The batch has to fit into what is left of
 the log's reserve."""
 SPACE_RETRY_SECONDS = 0.01
 """The retry interval for proposals that are delayed by :attr:`DiskSpaceMonitor.holds_proposals_back`."""
 _CHECK_INTERVAL = 1.0
 """Seconds between two regular checks of the disk."""
 _RECOVERY_SECONDS = 5.0
-"""A disk stops counting as full once it has had enough space for this many seconds. The delay prevents flapping between
-the two states."""
+"""How long a full disk must have enough space before it stops counting as full. The delay prevents flapping between the
+states *full* and *enough*."""
 _SNAPSHOT_FROM, _SNAPSHOT_TO = 2.0, 30.0
 """The minimum and maximum backoff, in seconds, between attempts to take a snapshot while the disk is full. The backoff
 doubles with each attempt, and returns to its minimum after a successful snapshot."""
@@ -60,23 +60,24 @@ _OTHERS_TO = 300.0
 """The maximum backoff, in seconds, between the snapshots that a leader takes for members with full disks. This backoff
 grows even after a successful snapshot, because the snapshot may still be too large for those members."""
 _LOW_SPACE_DIVISOR, _PENDING_DIVISOR = 8, 16
-"""These adapt the settings to a small file system. ``low_space_bytes`` and ``snapshot_bytes_since_last`` are limited to
-an eighth of the file system's size, and ``max_pending_bytes`` to a sixteenth."""
+"""The divisors that adapt the settings to a small file system. ``low_space_bytes`` and ``snapshot_bytes_since_last``
+are limited to an eighth of the file system's size, and ``max_pending_bytes`` to a sixteenth."""
 _SNAPSHOT_FILES = 32 << 10
 """Bytes that the files of a snapshot take in addition to their contents."""
 _CHECK_DIVISOR = 8
-"""An extra check runs when ``low_space_bytes / _CHECK_DIVISOR`` bytes have been applied since the last check."""
+"""The divisor for extra checks of the disk. An extra check runs when ``low_space_bytes / _CHECK_DIVISOR`` bytes have
+been applied since the last check."""
 _KEPT_DIVISOR = 2
-"""Reclaiming tries to keep the newest ``low_space_bytes / _KEPT_DIVISOR`` bytes of the log, even if a snapshot covers
-these entries."""
+"""The divisor for the amount of log that is left after the node has reclaimed space. Reclaiming tries to keep the
+newest ``low_space_bytes / _KEPT_DIVISOR`` bytes of the log, even if a snapshot covers these entries."""
 _TRAILING_DIVISOR = 4
-"""After a large snapshot, the log keeps entries of about ``snapshot size / _TRAILING_DIVISOR`` bytes, so that a member
-that lags can catch up without the snapshot. Keeping many more would not help, because applying a byte of the log takes
-longer than installing a byte of a snapshot."""
+"""The divisor for the amount of log that is kept after a large snapshot. The log keeps entries of about ``snapshot size
+/ _TRAILING_DIVISOR`` bytes, so that a member that lags can catch up without the snapshot. Keeping many more entries
+would not help, because applying a byte of the log takes longer than installing a byte of a snapshot."""
 _LOG_DIVISOR = 2
-"""While a snapshot is written, some space must stay free for new log entries: ``low_space_bytes / _LOG_DIVISOR`` bytes,
-or half of the free space, whichever is less. The second limit allows a snapshot even on an almost full disk, because
-without a snapshot no entry could ever be purged."""
+"""The divisor for the space that must stay free for new log entries while a snapshot is written. That space is
+``low_space_bytes / _LOG_DIVISOR`` bytes, or half of the free space, whichever is less. The second limit allows a
+snapshot even on an almost full disk, because without a snapshot no entry could ever be purged."""
 
 
 class _Attempts:
@@ -157,8 +158,8 @@ class DiskSpaceMonitor(Part):
         self._segments: tuple[tuple[int, int], ...] = ()
         self._low = config.low_space_bytes
         self.log_due = config.snapshot_bytes_since_last
-        """A snapshot is due after this many bytes of new entries. The value is ``snapshot_bytes_since_last``, or less
-        on a small file system."""
+        """The total size of new entries after which a snapshot is due. The value is ``snapshot_bytes_since_last``, or
+        less on a small file system."""
         self.most_pending = config.max_pending_bytes
         """The limit for the total size of pending proposals: ``max_pending_bytes``, or less on a small file system."""
         # Work under way.
@@ -172,7 +173,8 @@ class DiskSpaceMonitor(Part):
         self._own_snapshots = _Attempts(_SNAPSHOT_TO)
         self._snapshots_for_others = _Attempts(_OTHERS_TO)
         self._fits = True
-        """False if the last attempt to take a snapshot has failed, usually for lack of space."""
+        """Whether the next snapshot is expected to succeed. False if the last attempt has failed, usually for lack of
+        space."""
         self._covered = 0
         """The value that ``AppliedState.bytes`` had when the newest snapshot was taken."""
 
@@ -187,7 +189,8 @@ class DiskSpaceMonitor(Part):
     def writes_must_wait(self) -> bool:
         """Whether writes to the log should wait, because the log's reserve is running out.
 
-        Writes wait only if a snapshot is under way or about to start, because entries can be purged afterwards.
+        Waiting helps only if a snapshot is under way or about to start: once the snapshot is finished, old entries can
+        be purged, which frees space. Otherwise writes do not wait.
         """
         return self._log_store.needs_purge and (self._snapshot_under_way() or self._is_urgent())
 
@@ -204,9 +207,9 @@ class DiskSpaceMonitor(Part):
     def holds_proposals_back(self) -> bool:
         """Whether disks are full, and even the proposals that free space have to wait for the moment.
 
-        Such proposals are written to the log's reserve, and each batch waits until the previous one is written and
-        committed. That way, the node notices in time that the reserve is running out. It can then take a snapshot, and
-        purge the entries that fill the reserve.
+        Such proposals are written to the log's reserve. Each batch waits until the previous batch is written and
+        committed. Because the reserve fills only one batch at a time, the node notices early enough when the reserve is
+        running out. The node can then take a snapshot, and purge the entries that fill the reserve.
         """
         core = self._core
         if not core.full_members:
@@ -283,8 +286,9 @@ class DiskSpaceMonitor(Part):
 
         :param covered: the value of ``AppliedState.bytes`` when the new snapshot was taken; None if there is no new
             snapshot.
-        :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. After such a
-            failure, writes to the log do not wait for the next attempt to start, since that attempt may fail too.
+        :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. The next attempt
+            may then fail too. So writes to the log wait for that attempt only while it is under way, not while it is
+            about to start; see :attr:`writes_must_wait`.
         """
         if covered is not None:  # after a success, the next snapshot may follow soon
             self._covered = covered

@@ -1,6 +1,6 @@
 """The path of a command: from its caller to the leader's log, and from there back to the caller as a result.
 
-- ``_ordered_calls``: keeps the calls of ``ConsensusNode.propose`` in order, and retries them after temporary errors.
+- ``_ordered_calls``: keeps the calls of ``ConsensusNode.propose`` in order, and repeats them after temporary errors.
 - ``_leader_work``: runs the application's functions that may run only while this node leads.
 - ``_proposals``, ``_batch_timer``: the queue of new proposals, and the timer that decides when to flush the queue.
 - ``_forward_client``, ``_forward_server``: the follower's and the leader's side of forwarding proposals to the leader.
