@@ -9,7 +9,7 @@ service into a process of its own, and only they change that process.
 - ``_check``, ``_replay``: run an application on saved data, without a node.
 - ``_api``: the HTTP interface for clients.
 - ``_backups``, ``_client_address``: scheduled backups, and the check of the advertised address.
-- ``_process``, ``_threads``: the operating system, and blocking calls.
+- ``_process``: the operating system.
 """
 
 from .._util.exports import lazy_exports

@@ -71,7 +71,6 @@ from ._process._descriptors import connection_limits, descriptor_limit
 from ._process._failure import exit_now
 from ._process._gc import CollectorStats
 from ._process._listen import SiteListener
-from ._threads import in_thread
 from ._transport import PeerListener, TcpTransport, make_transport, shared_token
 
 _REFRESH_SECONDS = 10.0
@@ -297,6 +296,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._host = client_host(config, application, self.node, components, reactor, budget)
         self.node.serving.add_check(partial(find_problems, self._host.listener.components))
 
+        self._disk = ThreadExecutor(reactor, "data directory")
+        """Runs the service's own calls on the data directory; the stores have their own threads."""
         self._bound: dict[str, IAddress | None] = {}
         self._tasks: list[Deferred[None]] = []
         """Cancelled when the service stops."""
@@ -423,8 +424,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         config, node, clients = self._config, self.node, self._host.listener.clients
         await self._peer_listener.listening()
         self._log_settings()
-        await in_thread(self._reactor, _make_directory, config.data_dir)
-        await in_thread(self._reactor, check_own_stores, config.data_dir, self._own_stores)
+        await self._disk.run(_make_directory, config.data_dir)
+        await self._disk.run(check_own_stores, config.data_dir, self._own_stores)
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
@@ -435,7 +436,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         root = client_resource(self._host, pages, record_history(node, self._reactor))
         await node.start()
         if self._own_stores:
-            await in_thread(self._reactor, mark_own_stores, config.data_dir, self._own_stores, bool(node.cluster_id))
+            await self._disk.run(mark_own_stores, config.data_dir, self._own_stores, bool(node.cluster_id))
         await self._check_cluster_mark()
         if self._network is not None and clients:
             node.repeat("comparing tokens", partial(shared_token, self._network, clients), _TOKEN_SECONDS)
@@ -474,7 +475,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         """Record that a log store of the program belongs to a cluster, or refuse it if it has lost that."""
         if "log" in self._own_stores and not is_in_memory(store := self._log_store):
             has_cluster, location = bool(self.node.cluster_id), getattr(store, "location", "the log")
-            await in_thread(self._reactor, check_cluster_mark, self._config.data_dir, location, has_cluster)
+            await self._disk.run(check_cluster_mark, self._config.data_dir, location, has_cluster)
 
     def _log_settings(self) -> None:
         config = self._config
@@ -517,7 +518,7 @@ class NodeService(Service, Generic[Request, Response, State]):
             await deferLater(self._reactor, _REFRESH_SECONDS)
             if self.node.cluster_id:
                 return
-            identity = await in_thread(self._reactor, read_identity, RealFileSystem(), path)
+            identity = await self._disk.run(read_identity, RealFileSystem(), path)
             metrics = self.node.metrics()
             if not metrics.cluster_id and (identity is None or identity.incarnation.hex() != metrics.incarnation):
                 raise StorageFailed("use", path, "a volume was mounted there after the start; start the node again")
@@ -556,7 +557,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         await gatherResults(ends)
 
     def _in_time(self, name: str, ending: Deferred[Any]) -> Deferred[None]:
-        """Wait for a part of the program to end. If it is late, go on without cancelling its cleanup."""
+        """Wait for something to end. If it is late, go on without cancelling it."""
         text = "{name} has not ended within {seconds:g} s; node {id} stops without it"
         warn = partial(_log.warn, text, name=name, seconds=_MAIN_SECONDS, id=self.node.node_id)
         timer: Deferred[None] = deferLater(self._reactor, _MAIN_SECONDS, warn)
@@ -579,6 +580,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             await self._listener.disconnect(after=_DRAIN_SECONDS)
         await self._mounted.close(self._reactor)
         await self._peer_listener.close()
+        # Cancelling the start has not ended its call in the thread, which may still create the directory or a file.
+        await self._in_time("a call on the data directory", self._disk.stop())
 
     def _has_stopped(self, result: Failure | None) -> None:
         if result is not None:

@@ -26,9 +26,9 @@ from ....network import Traffic
 from ....node import ConsensusNode
 from ....raft import Role
 from ....status import ReleaseStatus, Status
+from ....storage import ThreadExecutor
 from ..._backups import ScheduledBackups
 from ..._process._gc import CollectorStats
-from ..._threads import in_thread
 from .._web._routes import route
 from ._components import Components
 
@@ -78,7 +78,9 @@ class MetricsApi:
             self._fresh_until = now + _FRESH_SECONDS
             families = _Families(self._collector.collect())
             if IReactorThreads.providedBy(self._clock):
-                self._text = in_thread(self._clock, self._write, families)
+                executor = ThreadExecutor(self._clock, "metrics")  # the pool's threads may all be waiting for the node
+                self._text = executor.run(self._write, families)
+                _ = executor.stop()
             else:
                 self._text = maybeDeferred(self._write, families)
         response: Deferred[bytes] = Deferred()
