@@ -2,17 +2,21 @@
 
 This module uses the following terms. "Releases" in ``docs/internals/evaluation.rst`` has the complete rules.
 
-- A *release* is one version of the code of a replicated class. During a deploy, members have different releases.
+- A *release* is one version of the code of the Python class that the cluster replicates. During a deploy, members have
+  different releases.
 - Commands run only at the leader. The replicated state records which release runs them; that is the *leading* release.
-  A leader with a different release first *takes over*: it runs its migrations, and records its own release as leading.
-- A *handover* is a transfer of leadership to a member with a better release, usually a newer one.
+  A leader with a different release first *takes over*: it runs its release's *migrations*, which are methods that
+  convert the stored data, and records its release as leading.
+- A *handover* is a transfer of leadership to a member whose release is preferred, usually because it is newer.
 - A new release is *on probation* at first. The release *passes* when it has led for ``probation`` seconds, or when all
   voters run it. The release *fails* if its methods raise unexpected exceptions too often, or if it repeatedly loses the
   leadership. After a failure, members with other releases are preferred as the leader.
-- A *trial* is the record of a release that is on probation or has failed. A release that has passed has no trial.
+- A *trial* is what the replicated state stores about a release that is on probation or has failed: the number of
+  handovers to the release, and the reason for a failure. A release that has passed has no trial.
 - The *share* of a method is the fraction of its calls that have failed. A new release's shares are compared with those
   of releases that have passed, so that old bugs do not count against the new release.
-- A release is *stale* if it has never led, and lacks a migration of the leading release. It is presumably older code.
+- A release is *stale* if it has never led, and lacks a migration that the leading release has. Such a release is
+  presumably older code.
 - The *verdicts* are the part of the replicated state that holds the trials, the shares, and the list of stale releases.
 """
 
@@ -49,8 +53,8 @@ commands."""
 class Probation(Part):
     """Counts how often the methods of this member's release fail. At the leader, it also decides on the verdicts.
 
-    This class does not write to the log. It exposes its decisions as :attr:`verdict`, and the module ``_takeover``
-    appends them.
+    This class does not write to the log. It exposes the updated verdicts as :attr:`verdict`, and the module
+    ``_takeover`` appends them.
 
     :param changed: called when there is a new :attr:`verdict`.
     """
@@ -69,18 +73,18 @@ class Probation(Part):
         self._decided = 0, Verdicts({}, {})
         """This member's latest decision as the leader, as ``(term, verdicts)``."""
         self._announced = 0, ""
-        """``(term, target release id)`` of a handover that has been counted, but has not started yet. This keeps
-        :meth:`may_hand_over` from counting the same handover twice."""
+        """``(term, target release id)`` of a handover that this leader has counted in the target's trial, but has not
+        started yet. :meth:`may_hand_over` is called repeatedly for one handover, and must count it only once."""
         self._ends: tuple[int, float] | None = None
         """``(term, end time)`` of the probation period that this member last started as the leader."""
         self._shares: Mapping[str, Sample] = {}
-        """The shares of the releases that have passed, by method, as of the last :meth:`review`."""
+        """The share of each method under the releases that have passed. :meth:`review` updates it at the leader."""
         self._shares_recorded_at = -inf
         self._calls, self._failures = Counter[str](), Counter[str]()
         """How many calls of each method have run at this member, and how many of them have failed."""
         self.is_counting = False
         """Whether calls are counted. They are counted only while this member's release is the leading release. At other
-        times, a query may fail merely because another release wrote the data."""
+        times, a query (a read-only method) may fail merely because another release wrote the data."""
 
     @property
     def verdict(self) -> Verdicts | None:
@@ -118,9 +122,9 @@ class Probation(Part):
     def may_hand_over(self, target: ReleaseStatus) -> bool:
         """Return whether leadership may be transferred now to a member that has the release ``target``.
 
-        If the target release has neither passed nor failed, the handover is first counted in the log. That way, a
-        release that crashes whenever it leads fails probation after ``_MAX_HANDOVERS`` handovers. This method returns
-        False until the updated verdicts are applied, so the caller has to ask again later.
+        If the target release has neither passed nor failed, the handover is first counted in that release's trial. That
+        way, a release that crashes whenever it leads fails probation after ``_MAX_HANDOVERS`` handovers. This method
+        returns False until the updated verdicts are applied, so the caller has to ask again later.
         """
         own, trial = self._own(), self._machine.verdicts().trials.get(target.id)
         gives_way = self.seconds_left() is not None and 0 < own.number < target.number
@@ -149,13 +153,13 @@ class Probation(Part):
     def review(self, voters: Mapping[int, ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
         """Start or end the probation of this member's release, and update the shares and the list of stale releases.
 
-        Call this regularly while this member leads, but not while a handover to a voter with a better release is
+        Call this regularly while this member leads, but not while a handover to a voter with a preferred release is
         possible.
 
         :param voters: the release of each other voter, by node id; None for a voter that has not responded.
         :param learners: the releases of the learners that have responded. Failures at learners count towards the
-            shares, too. A query that already fails at a learner may later be forwarded to a leader with a new release,
-            and the old bug should not count against that release.
+            shares, too, because a learner may later forward its queries to a leader with a new release. A query that
+            already failed with the old release should not count against the new one.
         """
         own, now, term = self._own(), self._clock.seconds(), self._core.term
         others = [each for each in voters.values() if each is None or each.id != own.id]
@@ -177,9 +181,10 @@ class Probation(Part):
     def _mark_stale(self, release_id: str, is_stale: bool) -> None:
         """Add a release to the list of stale releases in the verdicts, or remove it from that list.
 
-        A stale release may have to take over, for example while all members with newer code are down. Releases are
-        ranked by the order in which they first led. The stale release would therefore rank as the newest, and would
-        keep the leadership when those members return. Listing the release as stale keeps its rank low.
+        A stale release may have to take over, for example while all members with newer code are down. Normally, the
+        release that led for the first time most recently counts as the newest, and is preferred as the leader. The
+        stale release would therefore keep the leadership when those members return. A release in this list is not
+        preferred in that way.
         """
         latest = self._latest()
         if is_stale != (release_id in latest.stale):
@@ -202,9 +207,9 @@ class Probation(Part):
     def count(self, method: str, error: BaseException | None) -> None:
         """Count a call of ``method`` at this member. ``error`` is the exception that the call raised, or None.
 
-        A ``DomainError`` is a deliberate refusal, and counts as a success. A call whose error is not the release's
-        fault is not counted at all. If the method fails too often while this member leads on probation, the release
-        fails probation.
+        A ``DomainError`` is a deliberate refusal by the application, and counts as a success. A call whose error is not
+        the release's fault is not counted at all. If the method fails too often while this member leads and its release
+        is on probation, the release fails probation.
         """
         if not self.is_counting:
             return
@@ -225,10 +230,10 @@ class Probation(Part):
             self._failures[method] //= 2
 
     def count_timer(self, method: str, call: bytes, error: BaseException | None) -> None:
-        """Count the first attempt of a scheduled call, such as a timer.
+        """Count the first attempt to run a call that was scheduled for a later time, such as a timer.
 
-        A call that this release cannot decode is counted, as a failure, only if the previous release would have
-        accepted the call.
+        If this release cannot decode the call, it counts as a failure only if the previous release would have accepted
+        the call. Otherwise such a call is not counted.
         """
         if not isinstance(error, UnknownCall) or self._machine.was_accepted(method, call, is_query=False):
             self.count(method, error)
@@ -249,8 +254,8 @@ class Probation(Part):
     def unknown(self, method: str, call: bytes | str, is_query: bool) -> None:
         """Count an undecodable call as a failure, if the previous release would have accepted the call.
 
-        Such a call shows that the release breaks existing clients. The call counts only while this member leads on
-        probation.
+        Such a call shows that the release breaks existing clients. The call counts only while this member leads and its
+        release is on probation.
         """
         if self.seconds_left() is not None and self._machine.was_accepted(method, call, is_query):
             self.count(method, UnknownCall(method, "the former release has accepted it"))
@@ -267,7 +272,7 @@ class Probation(Part):
         return replace(own, failure_shares=shares, recent_calls=calls)
 
     def _update_shares(self, voters: list[ReleaseStatus | None], learners: list[ReleaseStatus | None]) -> None:
-        """Combine the counts of the members whose releases have passed, and record the shares in the verdicts.
+        """Compute the shares from the call counts of members whose releases have passed; put them in the verdicts.
 
         The shares have to be in the replicated state, because members keep their counts only in memory, and lose them
         when a deploy restarts them.

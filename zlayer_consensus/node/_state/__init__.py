@@ -2,11 +2,11 @@
 
 - ``_applied``: the state machine together with the applied index, and how both are loaded from a snapshot.
 - ``_recovery``: opens the log and the snapshots when the node starts.
-- ``_pauses``: lets other parts of the node pause the applier.
+- ``_pauses``: lets other parts of the node pause the applying of committed entries.
 - ``_sessions``: client sessions, which keep a repeated command from being applied twice.
 - ``_digests``, ``_digest_comparison``: compare hashes of the members' states, to find members that differ.
 - ``_disk_space``: watches the free disk space, and frees space when it runs out.
 
-The docstring of the package ``_writes`` defines the terms *core*, *processor*, *class*, *turn* and *slice*. Ids such as
-H-80 refer to ``docs/internals/hazards.rst``.
+The docstring of the package ``_writes`` defines the terms that these modules use: *core*, *processor*, *class*, *turn*
+and *slice*. Ids such as H-80 refer to ``docs/internals/hazards.rst``.
 """

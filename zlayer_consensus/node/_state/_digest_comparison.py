@@ -18,20 +18,20 @@ FAILED = b""
 """The placeholder for a digest that a member could not compute, for example because the application raised an
 exception.
 
-An upgrade finishes only after every member has reported a digest. Without this placeholder, a bug in the hashing would
-block the very upgrade that fixes the bug.
+An upgrade finishes only after every member has reported a digest, and this placeholder counts as one. Otherwise a bug
+in the hashing would block the very upgrade that fixes the bug.
 """
 _HEAD = Struct("<QB")
-"""The start of an encoded :class:`RecordedDigest`: the index of the entry, and the length of the digest. It is followed
-by the digest, and then by the kind in UTF-8."""
+"""The header of a digest that is stored in the log: the index of the entry after which the digest was computed, and the
+length of the digest. The header is followed by the digest, and then by the kind in UTF-8."""
 
 
 class RecordedDigest(NamedTuple):
-    """A digest that all voters had after the entry with the index ``entry``.
+    """A record of the digest that all voters had after the entry with the index ``entry``.
 
     The leader stores this record in the log, as the payload of a later ``DIGEST`` entry. A node that replays its log
-    can then check its state against the record. The record describes a committed entry, so it is valid even if the
-    ``DIGEST`` entry is never committed.
+    can then check its state against the record. The record is valid even if its ``DIGEST`` entry is never committed,
+    because the entry at the index ``entry`` is already committed.
     """
 
     entry: int
@@ -53,7 +53,7 @@ class RecordedDigest(NamedTuple):
 
 
 def majority_digests(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> dict[int, bytes]:
-    """Return the digests of ``kind`` that a majority of the voters has reported, by the index of their entries.
+    """Return the digests of ``kind`` that a majority of the voters has reported, keyed by entry index.
 
     In a joint configuration, a digest needs a majority of both the old and the new voters.
 
@@ -92,7 +92,7 @@ def describe_difference(
     An example is "node 3 differs from node 1 and node 2 after entry 120 (digests: ...)".
 
     Only the newest digest of each member is compared, because a member that differed earlier may agree again. The
-    exception is the member ``leader_id``. Its older digests are used too, for comparison with lagging members.
+    exception is ``leader_id``, the member that compares: its older digests are compared with those of lagging members.
 
     :param reports, names: the report and the name of each member, by node id.
     :param explain: takes two digests, and names the parts of the state that differ. It is called only for the kind of

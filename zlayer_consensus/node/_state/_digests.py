@@ -5,9 +5,9 @@ of its state when it applies that entry, and the leader collects the digests. Wh
 reports an alarm, and does not raise the *feature levels*. The feature levels are the toolkit version and the
 application version at which the cluster operates. Raising them is the last step of an upgrade.
 
-Each member also collects the others' digests itself, so it does not have to trust the leader's verdict. If a majority
-has a different digest, the member stops only if its state machine provides ``IStopsIfDiverged``. Stopping is not the
-default, because during an upgrade the majority may be the side that is wrong.
+Each member also collects the others' digests itself, so it does not have to trust the leader. A member whose digest
+differs from the majority's stops only if its state machine provides ``IStopsIfDiverged``. Stopping is not the default,
+because during an upgrade the majority may be the side that is wrong.
 
 When all voters have the same digest, the leader appends a *record*: a ``DIGEST`` entry with that digest as its payload.
 After a restart, a node *replays* the entries that were already in its log, and can check the result against a record.
@@ -36,7 +36,7 @@ from ._digest_comparison import FAILED, RecordedDigest, describe_difference, maj
 _POLL_SECONDS = 0.25
 _FRESH_SECONDS = 2.0
 """The maximum time for which a member keeps polling for the other members' digests, after it has computed its own.
-Digests that are not ready by then are collected after the next ``digest_interval``."""
+Digests that are not ready by then are collected at the next regular comparison, every ``digest_interval`` seconds."""
 _REST_FACTOR = 100
 """The leader's minimum pause before it requests another digest, as a multiple of the time that its last digest took.
 For example, a digest that took 0.5 s is followed by a pause of at least 50 s."""
@@ -77,43 +77,43 @@ class Digests(Part):
         self._kept = deque[DigestAt](maxlen=MAX_DIGESTS)
         """This node's latest digests, oldest first. The older ones are kept for comparison with members that lag."""
         self._entry = 0
-        """The index of the last applied entry that requested a digest; 0 if there was none since :meth:`forget`."""
+        """The index of the last applied entry that requested a digest, or 0. :meth:`forget` resets it to 0."""
         self._recorded = 0
-        """The index of the entry that the last applied record describes."""
+        """The index of the newest request whose digest is stored in a record that this node has applied."""
         self.members_differ = False
         """Whether this node has found a difference between the members' digests that is still unresolved."""
         self._hashing: Deferred[None] | None = None
         self._hashing_at = 0
         """The index of the entry whose digest is being computed now, or 0. Later entries can be applied meanwhile."""
         self._cost = 0.0
-        """The seconds that the last digest took. This is CPU time if the node hashed the state itself, and elapsed time
-        if the state machine computed the digest."""
+        """The seconds that the last digest took. This is elapsed time if the state machine has its own
+        ``state_digest`` method, and CPU time if the toolkit hashed the state instead."""
         self._hashed_at = float("-inf")
         """The time at which the last digest was finished."""
         self._agreed = 0
         """The newest index at which this node's digest is known to match that of a majority of the voters."""
         self._replayed = core.last.index
-        """The index at which the replay ends: the last entry that was in the log when this node started, or the entry
-        that added this node. Requests up to this index are ignored, because the other members may have dropped their
-        digests for these requests long ago."""
+        """The index at which the replay ends: the last entry that was in the log when this node started. If this node
+        started with an empty log and joined an existing cluster, it is the entry that added this node. Requests up to
+        this index are ignored, because the other members may have dropped their digests for these requests long ago."""
         self._has_joined = core.last.index > 0
         # The following attributes are for the leader's part of the comparison.
         self._appended = 0, 0
         """Term and index of the last ``DIGEST`` entry that this node has appended."""
         self._all_reported = 0
         """The highest index such that every member has reported a digest for it or for a later index. The leader
-        updates it at each comparison. See :meth:`_compared_at` for special cases."""
+        updates it at each comparison. See :meth:`_compared_at` for which reported digests count."""
         self._alarm = ""
         self.alarms = 0
         """How often this node has raised an alarm as the leader. A difference that persists counts once."""
         self._is_wanted = False
         """Whether the leader should compare at its next poll, without waiting for ``digest_interval``."""
         self._wanted_after = 0
-        """The highest ``after`` that was passed to :meth:`compare_soon`. A digest for a later entry is needed soon."""
+        """The leader should soon request a digest for an entry later than this index. :meth:`compare_soon` sets it."""
         self._states_agree(0 if self._enabled else MAX_INDEX)
 
     def _states_agree(self, index: int) -> None:
-        """Report to the core that all members had the same state after entry ``index``, so the feature levels may rise.
+        """Tell ``RaftCore`` that all members had the same state after entry ``index``, so the feature levels may rise.
 
         An index of 0 keeps the levels from rising. Until this node has replayed its log, the method reports 0 instead
         of ``index``. The reason is that a new version of the application may still fail on an old entry, and would then
@@ -127,8 +127,8 @@ class Digests(Part):
     def has_agreed_after(self, index: int) -> bool:
         """Return whether this node has matched the majority's digest for an entry later than ``index``.
 
-        The result is False while a difference between members is unresolved. If digests are not compared at all, the
-        result is always True.
+        The result is False while a difference between members is unresolved. If comparing is switched off, or the
+        application has no digest, the result is always True.
         """
         return not self._enabled or (self._agreed > index and not self.members_differ)
 
@@ -151,9 +151,9 @@ class Digests(Part):
     def configured(self, index: int, membership: Membership) -> None:
         """Handle an applied configuration entry. If the entry adds this node to an existing cluster, drop all digests.
 
-        A new member applies the earlier entries with its own code, which may be newer than the code that first applied
-        them. So these entries count as a replay, like those after a restart. Once this node has dropped its digests,
-        the leader notices that a digest is missing, and requests a new one.
+        The entries before this one then count as a replay: like a restarted node, a new member may apply them with
+        newer code than the other members did. Once this node has dropped its digests, the leader notices that a digest
+        is missing, and requests a new one.
         """
         if not self._has_joined and self._me.node_id in membership.members:
             self._has_joined = True
@@ -172,7 +172,7 @@ class Digests(Part):
         """Handle the ``DIGEST`` entry that was just applied. If it is a request, start to compute a digest.
 
         An entry with a payload is a record, and needs no new digest. Requests are ignored while this node replays its
-        log. They are also ignored during and shortly after another digest, so that a lagging member can catch up.
+        log. So that a lagging member can catch up, they are also ignored while it computes a digest, and shortly after.
         """
         if payload:
             if record := RecordedDigest.decode(payload):
@@ -234,8 +234,8 @@ class Digests(Part):
     def report(self) -> DigestReply:
         """Return this node's latest digests, for comparison with those of other members.
 
-        The reply also states the index up to which this node has handled all requests. So the leader knows that a
-        missing digest at or below that index will never come.
+        The reply also states the index up to which this node has either finished or ignored every request. If a digest
+        at or below that index is missing from the reply, the leader knows that it will never come.
         """
         passed = self._hashing_at - 1 if self._hashing_at else self._state.index
         return DigestReply(self._kind, tuple(self._kept), passed)
@@ -327,7 +327,7 @@ class Digests(Part):
         return describe_difference(self._me.node_id, reports, names, self._node.declaration.explain)
 
     def _is_urgent(self) -> bool:
-        """Return whether the core is ready to raise the feature levels, but still needs digests from the members."""
+        """Return whether ``RaftCore`` is ready to raise the feature levels, but still needs the members' digests."""
         since = self._core.rise_waits_since
         return since is not None and self._all_reported <= since
 

@@ -1,9 +1,12 @@
-"""Detects low disk space before writes fail, and frees as much space as possible (S-10, S-11).
+"""Detects low disk space before writes fail, and frees as much space as possible.
 
-Two *reserves* of disk space are allocated in advance, so that other programs cannot take them. The log store writes to
-the log's reserve when the disk is full. The snapshot reserve provides room for the next snapshot.
+The hazards that this module addresses are S-10 and S-11 in ``docs/internals/hazards.rst``.
 
-The node checks its disk once a second, and also after it has applied many bytes. The disk is in one of three states::
+Two *reserves* of disk space are allocated in advance, so that other programs cannot take them. The *log's reserve*
+provides room for log entries when the disk is full. The *snapshot reserve* provides room for the next snapshot.
+
+The node checks its disk once a second, and also after it has applied many bytes of entries. The disk is in one of three
+states::
 
               space is short                 still short after reclaiming
     enough  ----------------->  reclaiming  ----------------------------->  full
@@ -11,18 +14,21 @@ The node checks its disk once a second, and also after it has applied many bytes
       |            enough           |              enough for 5 s            |
       +-----------------------------+----------------------------------------+
 
-The node needs free space for ``low_space_bytes``, the log's next segment, and the part of the next snapshot that
-exceeds the snapshot reserve. With less free space than that, space is *short*. Space is also short if a snapshot from
-the leader does not fit, because this node can accept no later entries without that snapshot. Whether space is short
-does not depend on earlier checks, so a node comes to the same conclusion after a restart.
+The node needs free space for three things: a margin (the setting ``low_space_bytes``), the log's next file (*segment*),
+and the part of the next snapshot that exceeds the snapshot reserve. With less free space than their sum, space is
+*short*. Space is also short if a snapshot from the leader does not fit, because this node can accept no later entries
+without that snapshot. Whether space is short does not depend on earlier checks, and so is the same after a restart.
 
-*Reclaiming* removes all snapshots except the newest, and purges the entries that the newest snapshot covers. The most
-recent of these entries are kept if possible. Another member may lag because its own disk was recently full. If that
-member has no room to receive a snapshot, it needs these entries to catch up.
+*Reclaiming* removes all snapshots except the newest, and purges (deletes) the log entries that the newest snapshot
+covers. The most recent of these entries are kept if possible, for the sake of members that lag. A member whose own disk
+was recently full may have no room to receive a snapshot, and then needs these entries to catch up.
 
 While the disk is *full*, a leader transfers leadership if it can, and otherwise accepts only commands that free space.
 The node reclaims every second, and takes new snapshots as it applies further entries. So after a command has deleted
 data, a smaller snapshot soon replaces the old one, which frees the space.
+
+Below, *disks are full* (in the plural) means that this node is the leader, and that either its own disk is full or no
+majority of the voters has space. In both cases, the leader accepts only commands that free space.
 
 The measurement itself is made by :meth:`ILogStore.space <zlayer_consensus.storage.ILogStore.space>`.
 """
@@ -44,10 +50,11 @@ from .._driver import Driver
 from ._applied import AppliedState
 
 RESERVE_BATCH_BYTES = 4 << 10
-"""The size at which a batch takes no further proposals while disks are full. The batch has to fit into what is left of
-the log's reserve."""
+"""The size limit for a batch of proposals while disks are full. The leader appends proposals to the log in batches, and
+adds no more to a batch that has reached this size. The batch has to fit into what is left of the log's reserve."""
 SPACE_RETRY_SECONDS = 0.01
-"""The retry interval for proposals that are delayed by :attr:`DiskSpaceMonitor.holds_proposals_back`."""
+"""How often the leader tries again to append proposals that have to wait because disks are full; see
+:attr:`DiskSpaceMonitor.holds_proposals_back`."""
 _CHECK_INTERVAL = 1.0
 """Seconds between two regular checks of the disk."""
 _RECOVERY_SECONDS = 5.0
@@ -57,8 +64,9 @@ _SNAPSHOT_FROM, _SNAPSHOT_TO = 2.0, 30.0
 """The minimum and maximum backoff, in seconds, between attempts to take a snapshot while the disk is full. The backoff
 doubles with each attempt, and returns to its minimum after a successful snapshot."""
 _OTHERS_TO = 300.0
-"""The maximum backoff, in seconds, between the snapshots that a leader takes for members with full disks. This backoff
-grows even after a successful snapshot, because the snapshot may still be too large for those members."""
+"""The maximum backoff, in seconds, between the snapshots that a leader takes for lagging members with full disks. The
+leader takes them because a newer snapshot may be small enough to fit on those disks. This backoff grows even after a
+successful snapshot, because that snapshot may still be too large."""
 _LOW_SPACE_DIVISOR, _PENDING_DIVISOR = 8, 16
 """The divisors that adapt the settings to a small file system. ``low_space_bytes`` and ``snapshot_bytes_since_last``
 are limited to an eighth of the file system's size, and ``max_pending_bytes`` to a sixteenth."""
@@ -76,8 +84,8 @@ _TRAILING_DIVISOR = 4
 would not help, because applying a byte of the log takes longer than installing a byte of a snapshot."""
 _LOG_DIVISOR = 2
 """The divisor for the space that must stay free for new log entries while a snapshot is written. That space is
-``low_space_bytes / _LOG_DIVISOR`` bytes, or half of the free space, whichever is less. The second limit allows a
-snapshot even on an almost full disk, because without a snapshot no entry could ever be purged."""
+``low_space_bytes / _LOG_DIVISOR`` bytes, or half of the free space, whichever is less. So even on an almost full
+disk, some space is left for the snapshot. Without a snapshot, no entry could ever be purged."""
 
 
 class _Attempts:
@@ -147,8 +155,8 @@ class DiskSpaceMonitor(Part):
         and reclaiming would form a busy loop while space is short."""
         # Results of the last check.
         self.measurements = 0
-        """How many times the free space has been measured. Other parts watch this counter to notice a new
-        measurement."""
+        """How many times the free space has been measured. Other parts of the node watch this counter to notice a
+        new measurement."""
         self.free: int | None = None
         """Bytes that are free; None before the first check."""
         self.needed = 0
@@ -168,8 +176,8 @@ class DiskSpaceMonitor(Part):
         self._bytes_at_check = 0
         """The value of ``AppliedState.bytes``, the total size of the applied entries, at the last check."""
         self._marks: deque[tuple[int, int]] = deque()
-        """Recent samples of ``(AppliedState.index, AppliedState.bytes)``, oldest first. Reclaiming tries to keep the
-        entries after the first sample; see ``_KEPT_DIVISOR``."""
+        """Recent samples of the last applied index and ``AppliedState.bytes``, oldest first. Reclaiming tries to keep
+        the entries after the first sample's index, which take up to about ``low_space_bytes / _KEPT_DIVISOR`` bytes."""
         self._own_snapshots = _Attempts(_SNAPSHOT_TO)
         self._snapshots_for_others = _Attempts(_OTHERS_TO)
         self._fits = True
@@ -207,9 +215,10 @@ class DiskSpaceMonitor(Part):
     def holds_proposals_back(self) -> bool:
         """Whether disks are full, and even the proposals that free space have to wait for the moment.
 
-        Such proposals are written to the log's reserve. Each batch waits until the previous batch is written and
-        committed. Because the reserve fills only one batch at a time, the node notices early enough when the reserve is
-        running out. The node can then take a snapshot, and purge the entries that fill the reserve.
+        On a full disk, such proposals are written to the log's reserve. They wait while :attr:`writes_must_wait` is
+        true, and until the previous batch is written and committed. So the reserve fills only one batch at a time, and
+        the node notices early enough when the reserve is running out. The node can then take a snapshot, and purge the
+        entries that fill the reserve.
         """
         core = self._core
         if not core.full_members:
@@ -220,14 +229,14 @@ class DiskSpaceMonitor(Part):
         """Return the index up to which the log may be purged, now that the new ``snapshot`` has been taken.
 
         The index can be lower than the snapshot's, so that the log keeps extra entries. These entries serve two
-        purposes. A lagging member can catch up from the log instead of receiving a large snapshot. And an operator can
-        replay the commands since the previous snapshot.
+        purposes. A lagging member can catch up from the log instead of receiving a large snapshot. And an operator who
+        investigates a bug can *replay* the log: load the previous snapshot, and apply the commands after it again.
 
-        No extra entries are kept if space is short, if ``max_in_snapshot_log_to_keep`` is 0, or if the log store
-        reports no segments, as a store in memory does.
+        No extra entries are kept if space is short, if the setting ``max_in_snapshot_log_to_keep`` is 0, or if the log
+        store reports no segments, as a store in memory does.
 
         :param replay_from: the index of the previous snapshot, or 0 if there is none. None if the application's
-            commands cannot be replayed, as with a class.
+            commands cannot be replayed. That is so for a replicated class, whose log entries hold changes to the state.
         """
         config, after = self._config, snapshot.point.last.index
         has_no_segments = self.free is not None and not self._segments
@@ -240,7 +249,7 @@ class DiskSpaceMonitor(Part):
         return after
 
     def _before_newest(self, size: int) -> int:
-        """Return the highest purge index that leaves at least ``size`` bytes of the log, in whole segments.
+        """Return the highest index up to which a purge leaves at least ``size`` bytes of the log, in whole segments.
 
         The result is 0 if the whole log was smaller than ``size`` when it was last measured.
         """
@@ -258,7 +267,7 @@ class DiskSpaceMonitor(Part):
     def room_for_snapshot(self, kept: int = 0) -> int:
         """Return how many bytes a snapshot may take, according to the last measurement.
 
-        That is the free space and the snapshot reserve together. Before the first measurement, there is no limit.
+        A snapshot may use the free space plus the snapshot reserve. Before the first measurement, there is no limit.
 
         :param kept: the number of bytes that must stay free; it is subtracted from the result.
         """
@@ -277,7 +286,7 @@ class DiskSpaceMonitor(Part):
             self.check()
 
     def log_written(self) -> None:
-        """After a write, check the disk if the log store has just become full, or its reserve is running out."""
+        """After a write, check the disk if the log store newly reports a full disk, or its reserve is running out."""
         if self._log_store.full and (self._log_store.needs_purge or not self.full):
             self.check()
 
@@ -287,8 +296,8 @@ class DiskSpaceMonitor(Part):
         :param covered: the value of ``AppliedState.bytes`` when the new snapshot was taken; None if there is no new
             snapshot.
         :param failed: whether the attempt has failed for lack of space, or with ``SnapshotFailed``. The next attempt
-            may then fail too. So writes to the log wait for that attempt only while it is under way, not while it is
-            about to start; see :attr:`writes_must_wait`.
+            may then fail too, so :attr:`writes_must_wait` no longer makes writes wait for a snapshot that is merely
+            about to start. Writes still wait for a snapshot that is under way.
         """
         if covered is not None:  # after a success, the next snapshot may follow soon
             self._covered = covered

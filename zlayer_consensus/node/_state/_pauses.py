@@ -1,4 +1,4 @@
-"""Pauses the applier while other work needs the state to stay unchanged.
+"""Pauses the applying of committed entries while other work needs the state to stay unchanged.
 
 Heartbeats and replication continue during a pause.
 """
@@ -9,9 +9,9 @@ from collections.abc import Callable
 
 
 class ApplyPauses:
-    """Keeps track of the pauses that other parts have requested. Applying continues when all of them have ended.
+    """Keeps track of the pauses that parts of the node have requested. Applying continues when all pauses have ended.
 
-    :param resume: called when the last pause ends. It makes the ``Applier`` continue in a later turn of the reactor.
+    :param resume: called when the last pause ends. It makes the ``Applier`` continue in a later reactor iteration.
     """
 
     def __init__(self, resume: Callable[[], object]) -> None:

@@ -1,4 +1,4 @@
-"""Recovers the newest snapshot and the log after it when a node starts."""
+"""When a node starts, recovers its newest snapshot and the log entries that follow the snapshot."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from ...storage import ILogStore, IStateMachineStore, check_node, check_owner, l
 
 
 async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore, name: str = "") -> RecoveredState:
-    """Open the log store and the snapshot store, check that they belong together, and return the core's initial state.
+    """Open the log store and the snapshot store, check that they belong together, and return the initial Raft state.
 
     The node may have crashed between storing a leader's snapshot and resetting its log to that snapshot. In that case,
-    this function resets the log. The application's state is not loaded yet; see ``load_newest_snapshot``.
+    this function resets the log. It does not load the application's state; ``load_newest_snapshot`` does that.
 
     :param node_id: the node's id in its configuration.
     :param name: the node's name in its configuration, or an empty string.
-    :raises StorageError: if a store cannot be opened or belongs to another node, or the two do not fit together.
+    :raises StorageError: if a store cannot be opened or belongs to another node, or if log and snapshot do not match.
     """
     start = await log_store.open()
     check_node(log_store.identity, node_id, name)

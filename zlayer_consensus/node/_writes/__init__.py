@@ -2,11 +2,11 @@
 
 - ``_ordered_calls``: keeps the calls of ``ConsensusNode.propose`` in order, and repeats them after temporary errors.
 - ``_leader_work``: runs the application's functions that may run only while this node leads.
-- ``_proposals``, ``_batch_timer``: the queue of new proposals, and the timer that decides when to flush the queue.
-- ``_forward_client``, ``_forward_server``: the follower's and the leader's side of forwarding proposals to the leader.
+- ``_proposals``, ``_batch_timer``: the queue of new requests to append to the log, and the timer that flushes it.
+- ``_forward_client``, ``_forward_server``: the follower's and the leader's side of forwarding requests to the leader.
 - ``_forwarder``: the interface through which the other modules use ``_forward_client``.
 - ``_applier``: applies committed entries.
-- ``_appended``: finds the proposals that wait for an applied entry, and gives them their results.
+- ``_appended``: gives the result of each applied entry to the callers that wait for it.
 
 These modules use the following terms:
 
@@ -15,7 +15,7 @@ These modules use the following terms:
 - The *core* is the Raft algorithm without I/O (``RaftCore``). The *driver* feeds input to the core, and executes the
   effects that the core requests.
 - The *processor* executes the application's commands (``CommandProcessor``). The application is either a state machine,
-  whose commands run at every member, or a *class*, whose commands run only at the leader.
+  whose commands run at every member, or a *class*: a replicated Python class, whose commands run only at the leader.
 - A *turn* is one iteration of the reactor's loop. Long work is divided into *slices* of about 10 ms, so that the
   reactor can handle other events in between.
 
