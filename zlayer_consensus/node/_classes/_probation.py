@@ -181,10 +181,10 @@ class Probation(Part):
     def _mark_stale(self, release_id: str, is_stale: bool) -> None:
         """Add a release to the list of stale releases in the verdicts, or remove it from that list.
 
-        A stale release may have to take over, for example while all members with newer code are down. Normally, the
-        release that led for the first time most recently counts as the newest, and is preferred as the leader. The
-        stale release would therefore keep the leadership when those members return. A release in this list is not
-        preferred in that way.
+        A stale release may have to take over, for example while all members with newer code are down. Releases are
+        numbered in the order in which they first lead, and the one with the highest number is normally preferred as
+        the leader. The stale release would therefore keep the leadership when those members return. A release in this
+        list is not preferred in that way.
         """
         latest = self._latest()
         if is_stale != (release_id in latest.stale):
@@ -263,8 +263,8 @@ class Probation(Part):
     def with_shares(self, own: ReleaseStatus) -> ReleaseStatus:
         """Return a copy of the status ``own``, with this member's failure shares and call counts filled in.
 
-        A share is included only if it exceeds ``LEAST_SHARE``. A method's call count is included if its share is
-        included, or if the verdicts have a share for the method.
+        A share is included only if it exceeds ``LEAST_SHARE``. Call counts are included for those methods, and for
+        every method that already has a failure share in the replicated verdicts.
         """
         shares = {name: round(count / self._calls[name], 3) for name, count in self._failures.items() if count}
         shares = {name: share for name, share in shares.items() if share > LEAST_SHARE}
