@@ -44,13 +44,13 @@ TOO_OLD = "the cluster is too old"
 def version_and_level(checkout: Path) -> tuple[str, int]:
     """Return the version of a checkout, and its toolkit level. Not every version has a new level."""
     environment = {**os.environ, "PYTHONPATH": str(checkout)}
-    version, level = (
-        subprocess.check_output([sys.executable, *arguments], cwd=checkout, env=environment, text=True).split()[-1]
-        for arguments in (
-            ["-m", "zlayer_consensus.cli", "--version"],
-            ["-c", "from zlayer_consensus.raft import TOOLKIT_LEVEL; print(TOOLKIT_LEVEL)"],
-        )
+    # Not ``zconsensus --version``, which shows the version that is installed, and not that of the checkout.
+    program = (
+        "from zlayer_consensus._util.version import VERSION; from zlayer_consensus.raft import TOOLKIT_LEVEL;"
+        "print(VERSION, TOOLKIT_LEVEL)"
     )
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=checkout, env=environment, text=True)
+    version, level = output.split()
     return version, int(level)
 
 
