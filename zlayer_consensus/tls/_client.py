@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IReactorTime, IStreamClientEndpoint
 from .._util.variables import anchored
 from ..errors import ConfigError
 from ._chains import read_certificates, trust
-from ._connection import HandshakeFailed, TlsConnection, refuses_certificate, tls_reason, wrap_endpoint
+from ._connection import HandshakeFailed, TlsConnection, TlsEndpoint, refuses_certificate, tls_reason
 from ._context import is_ip_address, is_valid_for, make_context, verify_certificate
 from ._files import WatchedFiles, check_path
 from ._identity import describe
@@ -55,7 +55,7 @@ class ClientTls:
             with :exc:`HandshakeFailed`.
         :param reactor: for timeouts.
         """
-        return wrap_endpoint(lambda: self._create(host), endpoint, reactor)
+        return TlsEndpoint(lambda: self._create(host), endpoint, reactor)
 
     def start(self, host: str) -> TlsLayer:
         """Like :meth:`connect`, for one connection without Twisted.

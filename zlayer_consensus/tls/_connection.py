@@ -8,15 +8,16 @@ from typing import Any, Final
 import attrs
 from OpenSSL import SSL
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.endpoints import wrapClientTLS
 from twisted.internet.error import ConnectionLost
 from twisted.internet.interfaces import (
     IDelayedCall,
     IOpenSSLClientConnectionCreator,
+    IProtocol,
+    IProtocolFactory,
     IReactorTime,
     IStreamClientEndpoint,
 )
-from twisted.protocols.tls import TLSMemoryBIOProtocol
+from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from zope.interface import implementer
 
 _HANDSHAKE_SECONDS: Final = 8.0
@@ -179,18 +180,25 @@ class TlsConnection(SSL.Connection):
             each.callback(None) if problem is None else each.errback(problem)
 
 
-def wrap_endpoint(
-    create: Callable[[], TlsConnection], endpoint: IStreamClientEndpoint, reactor: IReactorTime
-) -> IStreamClientEndpoint:
-    """Return an endpoint for TLS connections through ``endpoint``, each of which ``create`` makes."""
-    return wrapClientTLS(_ClientCreator(create, reactor), endpoint, reactor)
-
-
-@implementer(IOpenSSLClientConnectionCreator)
+@implementer(IStreamClientEndpoint, IOpenSSLClientConnectionCreator)
 @attrs.frozen
-class _ClientCreator:
+class TlsEndpoint:
+    """An endpoint for TLS connections through ``endpoint``, each of which ``create`` makes.
+
+    These connections encrypt each write at once. Those of ``wrapClientTLS`` keep small writes until the reactor's next
+    turn, which makes heartbeats time out if the turns are slow.
+    """
+
     create: Callable[[], TlsConnection]
+    endpoint: IStreamClientEndpoint
     reactor: IReactorTime
+
+    def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
+        """Connect; fires with the protocol of ``factory``, without waiting for the handshake."""
+        tls = TLSMemoryBIOFactory(self, True, factory, self.reactor)
+        tls.protocol = TLSMemoryBIOProtocol
+        connecting: Deferred[Any] = self.endpoint.connect(tls)
+        return connecting.addCallback(lambda protocol: protocol.wrappedProtocol)
 
     def clientConnectionForTLS(self, protocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Return the TLS state for a new connection."""

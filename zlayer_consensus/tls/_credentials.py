@@ -28,7 +28,7 @@ from ._chains import (
     verified_path,
 )
 from ._client import ClientTls
-from ._connection import HandshakeFailed, TlsConnection, wrap_endpoint
+from ._connection import HandshakeFailed, TlsConnection, TlsEndpoint
 from ._context import Certificates, is_valid_for, make_context, read_private_key, verify_certificate
 from ._files import WatchedFiles
 from ._identity import MEMBER_URI, describe, member_of, speaks_for
@@ -294,7 +294,7 @@ class PeerTls(ListenerTls):
             the connection fails with :exc:`HandshakeFailed`, and the other one learns nothing but this node's address.
         :param reactor: for timeouts.
         """
-        return wrap_endpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
+        return TlsEndpoint(lambda: TlsConnection(self._loaded.context, name), endpoint, reactor)
 
     @property
     def credentials(self) -> tuple[Certificates, Any]:

@@ -6,12 +6,13 @@ import errno
 import socket
 import tempfile
 from pathlib import Path
+from select import select
 from typing import Any
 from unittest import mock
 
 from treq.client import HTTPClient
 from twisted.internet import reactor as _reactor
-from twisted.internet import ssl
+from twisted.internet import ssl, tcp
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock, deferLater
 from twisted.protocols.policies import WrappingFactory
@@ -153,6 +154,17 @@ class RouteTests(AuthenticationCase):
 
 
 class SendingTests(AuthenticationCase):
+    async def test_request_with_tls_is_sent_before_the_turn_ends(self) -> None:
+        """If a heartbeat waited for later turns, it would time out at a leader whose turns are slow."""
+        address = self.listen(self.with_own_tls(self.site(token_file=self.file)), "localhost")
+        network = self.network(OLD, tls=ClientTls(self.certificate("node-1")[2]))
+        await network.call(address, ENVELOPE, VOTE, 1000)
+        await deferLater(reactor, 0)  # the connection returns to the pool
+        call = network.call(address, ENVELOPE, VOTE, 1000)
+        [server] = [each for each in reactor.getReaders() if isinstance(each, tcp.Server)]
+        self.assertTrue(select([server], [], [], 10)[0])
+        self.assertEqual(await call, GRANTED)
+
     async def test_server_certificate_has_to_name_the_host_of_the_address(self) -> None:
         address = self.listen(self.with_own_tls(self.site(token_file=self.file)))
         for tls, reason in ((ClientTls(self.certificate("node-1")[2]), "is not for 127.0.0.1"), (ClientTls(), "")):
