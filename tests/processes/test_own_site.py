@@ -176,7 +176,8 @@ def test_calls_at_a_follower_succeed_beside_a_slow_leader(sites: Sites, transpor
     for count in range(1, 5):
         assert sites.request(follower, "POST", "/test?once=1", b"apple") == (200, str(count))
         assert sites.request(follower, "GET", "/stock/apple") == (200, str(count))
-    assert "no quorum" not in log.read_text().removeprefix(before)
+    logged = log.read_text().removeprefix(before)
+    assert "no quorum" not in logged, logged
 
 
 def test_leader_without_a_free_descriptor_leads_on(sites: Sites) -> None:

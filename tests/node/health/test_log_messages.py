@@ -115,6 +115,17 @@ class QuorumTests(LogTestCase):
         (line,) = self.logged(f"node {survivor.node_id} has had no quorum")
         self.assertIn("and refuses writes. Enough voters respond, but no leader is confirmed", line)
 
+    def test_follower_that_hears_its_leader_but_gets_no_read_index_reports_no_loss_of_quorum(self) -> None:
+        """The leader would have stepped down without a quorum. The follower is not ready, and names the leader."""
+        leader, follower = self.leader, self.follower
+        self.cluster.network.link(follower.peer_address, leader.peer_address).hangs = True
+        self.cluster.run(20.0)
+        self.assertEqual(self.logged("quorum"), [])
+        self.assertTrue(self.logged(f"warn node {leader.node_id} at {leader.peer_address} has not responded"))
+        [problem] = follower.metrics().problems
+        self.assertEqual(problem.kind, "not_ready")
+        self.assertIn(f"node {leader.node_id}, the last known leader, has not yet said", problem.text)
+
     def test_successful_election_logs_no_loss_of_quorum(self) -> None:
         old = self.leader.node_id
         self.cluster.crash(old)

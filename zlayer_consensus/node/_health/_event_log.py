@@ -46,13 +46,18 @@ class EventLog(Part):
         self._problems.resolve(NO_QUORUM)
 
     def check_quorum(self, seconds: float) -> None:
-        """Report a loss of quorum if no leader was confirmed for ``seconds``. Call this about every second."""
+        """Report a loss of quorum if no leader was confirmed for ``seconds``. Call this about every second.
+
+        A member that still follows a leader reports none. It forgets a leader that is silent for an election timeout,
+        and a leader without a quorum steps down. So only this member's own requests to the leader are late or lost.
+        """
+        follows = self._core.leader_id not in (None, self._me.node_id)
         now, is_lost = self._clock.seconds(), self._problems.has(NO_QUORUM)
         paused, self._checked_at = now - self._checked_at > self._limit, now
         if self._me.node_id not in self._core.membership.members or self._lifecycle.leaving or (paused and not is_lost):
             self._confirmed_at = now
             self._problems.forget(NO_QUORUM)
-        elif is_lost or now - self._confirmed_at >= seconds:
+        elif is_lost or (now - self._confirmed_at >= seconds and not follows):
             self._report_no_quorum()
 
     def _report_no_quorum(self) -> None:
