@@ -75,6 +75,15 @@ class EarlySendingTests(RelayedTestCase):
         self.assert_data_arrives_without_a_turn()
         self.assertEqual(await call, REPLIES["append"])
 
+    async def test_request_is_sent_before_the_turn_ends_after_a_body_that_has_filled_the_buffer(self) -> None:
+        """The body is a single chunk, which exceeds Twisted's buffer of 64 KiB only together with the headers."""
+        large = AppendRequest(5, 2, 3, LogId(4, 10), (Entry.make(11, 4, EntryKind.COMMAND, bytes(65_350)),), 11)
+        await self.network.call(self.relay.address, ENVELOPE, large, 10)
+        await deferLater(reactor, 0)
+        call = self.call("append")
+        self.assert_data_arrives_without_a_turn()
+        await call
+
 
 class SilentlyDroppedConnectionTests(RelayedTestCase):
     async def test_heartbeat_timeout_fails_a_pending_call_early(self) -> None:
