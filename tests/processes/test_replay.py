@@ -100,7 +100,7 @@ class RecipeTests(ProcessesTestCase):
         buggy = STOCK.replace(APPLY, APPLY + BUG)
         cluster = await self.start("stock", buggy)
         await self.add(cluster, "apple", 3)
-        pear = ("propose", "Add", '{"item": "pear", "count": 1}', "--timeout", 3)
+        pear = ("propose", "Add", '{"item": "pear", "count": 1}', "--timeout", 10)  # enough for an election
         await self.zconsensus(cluster, *pear, exit_code=14)
         deadline = time.monotonic() + WAIT_TIMEOUT
         while not (stopped := [each for each in cluster.nodes.values() if not each.running]):

@@ -51,5 +51,7 @@ def test_task_of_a_killed_leader_runs_again_with_the_same_id_and_its_result_is_s
             with next_attempt(printer) as (connection, second_id):
                 connection.sendall(b"receipt")
         assert first_id == second_id != ""
+        # The status alone is not enough: a member that has not applied the order yet has no task either.
+        wait_for("the receipt", lambda: client.query(Receipts.all()))
         wait_for("the task to end", lambda: not client.status().tasks)
         assert client.query(Receipts.all()) == ["receipt"]
