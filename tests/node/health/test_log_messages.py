@@ -157,6 +157,18 @@ class StartAndStopTests(LogTestCase):
             self.assertEqual(node.leader_id, self.leader.node_id)
         self.assertEqual(self.logged("has not responded"), [])
 
+    def test_two_lost_pre_votes_that_are_seconds_apart_are_not_logged_as_one_silence(self) -> None:
+        cluster = self.cluster
+        node, other = cluster.followers()
+        heartbeats = cluster.network.link(self.leader.peer_address, node.peer_address)
+        votes = cluster.network.link(node.peer_address, other.peer_address)
+        for _ in range(2):
+            heartbeats.hangs = votes.hangs = True
+            cluster.until(lambda: node.leader_id is None)
+            heartbeats.hangs = votes.hangs = False
+            cluster.run(4.0)  # longer than an election timeout
+        self.assertEqual(self.logged(f"{other.peer_address} has not responded"), [])
+
     def without_entries(self, handle: Callable[..., Deferred[Any]]) -> Callable[..., Deferred[Any]]:
         def held(envelope: Any, request: Any) -> Deferred[Any]:
             return fail(Overloaded("entries", 0)) if isinstance(request, AppendRequest) else handle(envelope, request)

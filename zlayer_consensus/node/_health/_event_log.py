@@ -48,8 +48,9 @@ class EventLog(Part):
     def check_quorum(self, seconds: float) -> None:
         """Report a loss of quorum if no leader was confirmed for ``seconds``. Call this about every second.
 
-        A member that still follows a leader reports none. It forgets a leader that is silent for an election timeout,
-        and a leader without a quorum steps down. So only this member's own requests to the leader are late or lost.
+        No report begins while this member follows a leader. It would have forgotten a silent leader, and a leader
+        without a quorum steps down, so only this member's own requests are late or lost. A report that has begun lasts
+        until a leader is confirmed.
         """
         follows = self._core.leader_id not in (None, self._me.node_id)
         now, is_lost = self._clock.seconds(), self._problems.has(NO_QUORUM)
