@@ -86,6 +86,7 @@ class ScenarioTests(TestCase):
         # Timing is not checked, because other tests may run at the same time.
         await snapshot_load.SnapshotLoad(harness, keys=5_000, rounds=1, strict=False).run()
 
+    @pytest.mark.extended
     async def test_interrupted_snapshot_transfers_complete(self) -> None:
         """A transfer resumes if the receiver was suspended, and starts over if either side was killed."""
         harness = self.harness({**interrupted_transfer.RAFT, "_snapshot_chunk_bytes": 8 << 10})
@@ -116,16 +117,19 @@ class ScenarioTests(TestCase):
         await large_log.LargeLog(harness, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", messages[-1])
 
+    @pytest.mark.extended
     async def test_large_database_goes_through_a_deploy_a_backup_and_an_absence_without_a_transfer(self) -> None:
         """The member misses more than ``max_in_snapshot_log_to_keep`` entries."""
         raft = {"probation": 1, "max_in_snapshot_log_to_keep": 10}
         await large_database.LargeDatabase(self.harness(raft, {}, large_database.APPLICATION), 20e6, absence=1).run()
 
+    @pytest.mark.extended
     async def test_large_plain_state_goes_through_a_deploy_a_kill_and_a_new_member_without_a_failed_call(self) -> None:
         """The members compare their states more often than by default, or ``status --wait`` would take long."""
         await large_state.LargeState(self.harness({"digest_interval": 1}, {}, large_state.APPLICATION), 10_000).run()
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+    @pytest.mark.extended
     async def test_memory_does_not_grow_while_clients_and_members_join_and_leave(self) -> None:
         await memory.MemorySoak(self.harness(memory.RAFT, make_cluster=memory.FreezingCluster), rounds=2).run()
 
@@ -133,12 +137,15 @@ class ScenarioTests(TestCase):
         """Nodes are killed, suspended and restarted at random while clients write and read."""
         await torture.Torture(self.harness(torture.RAFT), seconds=8, writers=2, readers=3).run()
 
+    @pytest.mark.extended
     async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_blocking_clients(self) -> None:
         await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="blocking").run()
 
+    @pytest.mark.extended
     async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_asyncio_clients(self) -> None:
         await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="asyncio").run()
 
+    @pytest.mark.extended
     async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
         await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
 

@@ -33,6 +33,7 @@ def test_application_gets_what_is_promised(seed: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("route", "method", "is_database", "load", "timeout"),
     [  # every pair of a route, a method and a load
