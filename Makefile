@@ -25,13 +25,14 @@ $(SMALL_STAMP): PACKAGES := --editable . pytest
 $(STAMP): PACKAGES := --editable '.[dev]'
 
 # Again only when a file changes that says what is installed. Most modules are never imported, so none is compiled yet.
+# An existing environment keeps its interpreter: venv would combine that with the standard library of another one.
 $(SMALL_STAMP) $(STAMP): setup.cfg pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	    echo "$(PYTHON) is missing or older than 3.11; name another one: make PYTHON=python3.12 ..." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { \
 	    echo "$(PYTHON) cannot make virtual environments; on Debian and Ubuntu: apt install python3-venv" >&2; exit 1; }
 	@echo "Installing into $(VENV) ..."
-	@$(PYTHON) -m venv $(VENV)
+	@$(BIN)/python -c 'import pip' 2>/dev/null || $(PYTHON) -m venv $(VENV)
 	@$(PIP_INSTALL) --no-compile --constraint constraints.txt $(PACKAGES)
 	@touch $@
 
@@ -89,7 +90,7 @@ LOWEST := $(VENV)-lowest
 
 # The constraints are the lower bounds in setup.cfg, without those of the extra dev.
 lowest: ## Run the demo and some tests with the lowest versions that setup.cfg allows, extras included
-	@$(PYTHON) -m venv $(LOWEST)
+	@$(LOWEST)/bin/python -c 'import pip' 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	@sed -n -E '/^dev =/q; s/^    ([A-Za-z0-9_.-]+)(\[.*\])?>=([0-9.]+).*/\1==\3/p' setup.cfg >$(LOWEST)/constraints.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
 	    --constraint $(LOWEST)/constraints.txt --editable '.[grpc,quic,sqlite]' pytest hypothesis pydantic
