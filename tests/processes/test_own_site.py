@@ -174,7 +174,8 @@ def test_calls_at_a_follower_succeed_beside_a_slow_leader(sites: Sites, transpor
     before = log.read_text()
     sites.request(leader, "POST", "/slow", b"0.6")
     for count in range(1, 5):
-        assert sites.request(follower, "POST", "/test?once=1", b"apple") == (200, str(count))
+        response = sites.request(follower, "POST", "/test?once=1", b"apple")
+        assert response == (200, str(count)), response
         assert sites.request(follower, "GET", "/stock/apple") == (200, str(count))
     logged = log.read_text().removeprefix(before)
     assert "no quorum" not in logged, logged
