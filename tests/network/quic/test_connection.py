@@ -276,8 +276,8 @@ class AbuseTests(SimulatedCase):
 
 
 class FloodTests(TestCase):
-    def test_datagram_flood_does_not_block_timers(self) -> None:
-        """Reading stops for the rest of a turn when its time is used up, even if the datagrams are empty."""
+    def read_in_each_turn(self, *other_work: float) -> list[int]:
+        """Return how many datagrams of 2 ms a flooded port reads in turns that follow so many seconds of other work."""
         clock, read = Clock(), []
 
         class SlowPort(Port):
@@ -292,8 +292,18 @@ class FloodTests(TestCase):
             for _ in range(50):
                 flood.sendto(b"", port._socket.getHandle().getsockname())
         select.select([port._socket], [], [], 60)
-        port._socket.doRead()
-        self.assertEqual(len(read), 4)
-        clock.advance(0)
-        port._socket.doRead()
-        self.assertEqual(len(read), 8)
+        counts = []
+        for seconds in other_work:
+            clock.advance(seconds)
+            port._socket.doRead()
+            counts.append(len(read))
+            read.clear()
+        return counts
+
+    def test_datagram_flood_does_not_block_timers(self) -> None:
+        """Reading stops for the rest of a turn when its time is used up, even if the datagrams are empty."""
+        self.assertEqual(self.read_in_each_turn(0, 0), [4, 4])
+
+    def test_port_reads_longer_while_the_turns_are_slow(self) -> None:
+        """It reads for 45 ms instead of 5, and then the one datagram at which it notices that the time is up."""
+        self.assertEqual(self.read_in_each_turn(0, 0.6, 0), [4, 24, 4])

@@ -20,6 +20,10 @@ Address = tuple[str, int]
 
 _TURN_SECONDS: Final = 0.005
 """How long a socket's datagrams may hold the event loop in one turn. The rest waits in the kernel, or is dropped."""
+_SHARE: Final = 0.1
+_LONGEST_TURN_SECONDS: Final = 0.045
+"""If datagrams had to wait for the next turn, the socket gets this share of their wait, up to this limit. Otherwise a
+slow event loop would read fewer datagrams than the peers send, and its connections would time out."""
 _BUFFER_BYTES: Final = 4 << 20
 """The size that is requested for the socket's buffers. The kernel may have a lower limit."""
 
@@ -53,7 +57,9 @@ class Port(DatagramProtocol):
         self.connections: dict[bytes, Receiver] = {}
         """By connection id. Each connection has several."""
         self._unknown = unknown
+        self._clock = clock
         self._budget = TimeBudget(clock, _TURN_SECONDS)
+        self._paused_at: float | None = None
         self._socket = reactor.listenUDP(address[1], self, interface=address[0])
         self._throughput = self._socket.maxThroughput
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
@@ -62,9 +68,14 @@ class Port(DatagramProtocol):
 
     def datagramReceived(self, datagram: bytes, addr: Address) -> None:
         """Route a datagram."""
+        if self._paused_at is not None and self._socket.maxThroughput > 0:
+            seconds = _SHARE * (self._clock.seconds() - self._paused_at)
+            self._budget = TimeBudget(self._clock, min(max(seconds, _TURN_SECONDS), _LONGEST_TURN_SECONDS))
+            self._paused_at = None
         if self._budget.over and self._socket.maxThroughput > 0:
             # Twisted reads until it has this many bytes, which is forever if the datagrams are empty.
             self._socket.maxThroughput = 0
+            self._paused_at = self._clock.seconds()
             self._budget.later(self._read_again)
         try:
             header = pull_quic_header(Buffer(data=datagram), host_cid_length=ID_BYTES)
