@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from tests.kits.real_nodes.processes import adjacent_ports
-from tests.kits.system import child_environment, wait_for
+from tests.kits.system import child_environment, free_ports, wait_for
 from zlayer_consensus.cli import program
 
 pytestmark = pytest.mark.slow
@@ -43,7 +42,7 @@ class Dev:
 
     def __init__(self, directory: Path) -> None:
         self._directory, self._seen = directory, 0
-        peer = adjacent_ports(6)
+        peer = free_ports(6)[0]
         self.ports = range(peer + 3, peer + 6)
         options = ["--data=kept", f"--peer-port={peer}", f"--client-port={peer + 3}"]
         with (directory / "output").open("wb") as file:

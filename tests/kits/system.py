@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
-import random
 import socket
 import sys
+import tempfile
 import time
 from collections.abc import Callable
+from itertools import chain
 from pathlib import Path
 from typing import TypeVar
 
@@ -15,6 +17,7 @@ from .. import ROOT
 
 _T = TypeVar("_T")
 _HOST = "127.0.0.1"
+_PORT_COUNTER = Path(tempfile.gettempdir(), f"zconsensus-tests-next-port-{os.getuid()}")
 _TIMEOUT = 60.0
 """Seconds for each step: an election on a busy machine may take several attempts."""
 TWISTD = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()"]
@@ -51,31 +54,40 @@ def child_environment() -> dict[str, str]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Return ports that nothing listens on.
+    """Return consecutive ports that nothing listens on, and that no other test is about to use.
 
-    They are below the kernel's ephemeral port range. Otherwise a node that is killed and restarted would sometimes find
-    its port taken by an outgoing connection.
+    A port also looks free while its node is starting or restarting. So all threads and processes of a user take their
+    ports in turn, by a counter in a locked file, and a port is used again only after all others.
     """
-    try:
-        with open("/proc/sys/net/ipv4/ip_local_port_range", encoding="ascii") as file:
-            below = int(file.read().split()[0])
-    except OSError:
-        below = 32768
-    candidates = range(max(1024, below - 12_000), below) if below > 2048 else range(1)
-    found: list[int] = []
-    sockets = []
-    try:
-        for _ in range(1000):
-            if len(found) == count:
-                return found
-            port = random.choice(candidates)
-            sockets.append(probe := socket.socket())
-            try:
-                probe.bind((_HOST, port))
-            except OSError:
-                continue
-            found.append(probe.getsockname()[1])
-    finally:
-        for probe in sockets:
-            probe.close()
+    candidates = _candidate_ports()
+    with open(os.open(_PORT_COUNTER, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600), "r+b") as counter:
+        fcntl.flock(counter, fcntl.LOCK_EX)
+        # A random start keeps the tests of different users apart.
+        start = int.from_bytes(counter.read() or os.urandom(2)) % len(candidates)
+        for first in chain(range(start, len(candidates)), range(start)):
+            ports = candidates[first : first + count]
+            if len(ports) == count and all(map(_is_free, ports)):
+                counter.seek(0)
+                counter.write((first + count).to_bytes(2))
+                return list(ports)
     raise ClusterFailed(f"no {count} free ports on {_HOST}")
+
+
+def _candidate_ports() -> range:
+    """Return ports below the ephemeral range, where an outgoing connection might take that of a restarting node."""
+    try:
+        below = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text("ascii").split()[0])
+    except OSError:
+        below = 0
+    if below <= 2048:  # the range is unknown, or leaves no room
+        below = 32768
+    return range(max(1024, below - 12_000), below)
+
+
+def _is_free(port: int) -> bool:
+    with socket.socket() as probe:
+        try:
+            probe.bind((_HOST, port))
+        except OSError:
+            return False
+        return True

@@ -14,8 +14,7 @@ import pytest
 
 from tests.kits.examples import EXAMPLES, example
 from tests.kits.real_nodes.deployment import TIMEOUT, wait_for
-from tests.kits.real_nodes.processes import adjacent_ports
-from tests.kits.system import TWISTD, child_environment
+from tests.kits.system import TWISTD, child_environment, free_ports
 from zlayer_consensus import blocking
 from zlayer_consensus.errors import ExitCode
 
@@ -35,7 +34,7 @@ class Operator:
         self.nodes: dict[int, subprocess.Popen[bytes]] = {}
         self._environment = child_environment()
         self._environment["PYTHONPATH"] += os.pathsep + str(EXAMPLES / "toolkit")
-        first = adjacent_ports(6)
+        first = free_ports(6)[0]
         self.setup = ["--application", "stock:application", f"--peer-port={first}", f"--client-port={first + 3}"]
         self.run("init", "cluster", "node-1", "node-2", "node-3", *self.setup)
 

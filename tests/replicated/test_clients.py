@@ -22,9 +22,8 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.examples import EXAMPLES, example
-from tests.kits.real_nodes.processes import adjacent_ports
 from tests.kits.real_nodes.served_node import served
-from tests.kits.system import wait_for
+from tests.kits.system import free_ports, wait_for
 from zlayer_consensus import blocking
 
 ZCONSENSUS = [sys.executable, "-m", "zlayer_consensus.cli"]
@@ -184,7 +183,7 @@ class Dev:
     """``zconsensus dev``, on free ports."""
 
     def __init__(self, application: str, output: Path) -> None:
-        peer = adjacent_ports(6)
+        peer = free_ports(6)[0]
         client = peer + 3
         self.addresses = [f"127.0.0.1:{client + n}" for n in range(3)]
         self.output = output

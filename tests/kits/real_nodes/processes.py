@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import shutil
-import socket
 import tempfile
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any, ClassVar
 
 from twisted.trial.unittest import TestCase
 
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
-from tests.kits.system import free_ports
 from zlayer_consensus.tls import PeerTls
 
 from .local_cluster import LocalCluster
@@ -45,13 +42,3 @@ class ProcessesTestCase(TestCase):
 def peer_tls(cluster: LocalCluster, node_id: int) -> PeerTls:
     """Return a node's certificate and key, so that a test can call other nodes under its identity."""
     return PeerTls(*cluster._certificate_files(node_id).values())
-
-
-def adjacent_ports(count: int) -> int:
-    """Return the first of ``count`` consecutive ports that are free."""
-    while True:
-        [first] = free_ports(1)
-        with suppress(OSError):
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-            return first
