@@ -103,7 +103,8 @@ class TimeBudget:
     """Spreads work for clients and peers over the turns of the event loop.
 
     All such work shares one budget of time in each turn. What does not fit waits for a later turn, so timers,
-    heartbeats and votes are delayed by at most the budget plus one work item. At least one item runs in each turn.
+    heartbeats and votes are delayed by at most two budgets, each plus one work item: the next turn's work may run
+    before a timer that has just become due. At least one item runs in each turn.
 
     :param clock: monotonic time, ``seconds()`` and ``callLater``.
     :param seconds: the budget of a turn.

@@ -22,8 +22,9 @@ _TURN_SECONDS: Final = 0.005
 """How long a socket's datagrams may hold the event loop in one turn. The rest waits in the kernel, or is dropped."""
 _SHARE: Final = 0.1
 _LONGEST_TURN_SECONDS: Final = 0.045
-"""If datagrams had to wait for the next turn, the socket gets this share of their wait, up to this limit. Otherwise a
-slow event loop would read fewer datagrams than the peers send, and its connections would time out."""
+"""When a socket has used up its budget, the new one is this share of the time until its next datagram is read, up to
+this limit. It applies until a turn exceeds it, so a flood on a fast event loop gets the larger budget only once.
+With a fixed budget, a slow loop would read fewer datagrams than the peers send, and its connections would time out."""
 _BUFFER_BYTES: Final = 4 << 20
 """The size that is requested for the socket's buffers. The kernel may have a lower limit."""
 
