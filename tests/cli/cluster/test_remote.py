@@ -32,7 +32,7 @@ from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _lease, _member, _remote, _status
-from zlayer_consensus.cli._exit import exit_codes
+from zlayer_consensus.cli._exit import CommandFailed, exit_codes
 from zlayer_consensus.client import DEFAULT_ENDPOINTS, JsonClient
 from zlayer_consensus.client._settings import settings_from_environment
 from zlayer_consensus.daemon._config._parser import load_config
@@ -328,6 +328,13 @@ class ClusterCommandTests(RemoteTestCase):
             found = self.run_program("status", "--wait")
         self.assertRegex(found.stderr, "(?s)waiting for a response: .*waiting for node-1: its log lacks entries\n$")
         self.assertIn("leader", found.stdout)
+
+    def test_status_that_waits_for_one_member_does_not_say_that_none_responds(self) -> None:
+        self.cluster.down = {TWO}
+        with patch.object(_status, "deferLater", side_effect=CommandFailed("enough", ExitCode.UNAVAILABLE)):
+            found = self.run_program("status", "--wait", exit_code=14)
+        self.assertNotIn("no member responds", found.stderr)
+        self.assertRegex(found.stderr, "waiting for node-2: [^;]*refused")
 
     def test_status_waits_for_state_digest_comparison_after_a_restart(self) -> None:
         self.node.membership = Membership.initial([member(1)])

@@ -18,7 +18,7 @@ from ...status import ClientRights, Status
 from .._output import amount
 from ._finding import Finding
 from ._remote import advice_on
-from ._survey import Response, best_informed, peer_reports
+from ._survey import Response, best_informed, error_text, peer_reports
 
 _CLOCKS_APART: Final = 5.0
 """Seconds by which the clocks of two machines may differ."""
@@ -219,9 +219,7 @@ def _no_response(response: Response, subject: str, follows: str = "") -> Finding
 
 
 def _reason(response: Response) -> str:
-    if isinstance(response.error, ClusterUnreachable):
-        return "; ".join(response.error.reasons.values())
-    return str(response.error or "the other members do not reach it")
+    return error_text(response.error) or "the other members do not reach it"
 
 
 def _awaits_membership(status: Status) -> bool:

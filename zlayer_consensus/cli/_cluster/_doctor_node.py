@@ -21,7 +21,7 @@ from .._log._directory import DataDirectory, as_owner
 from .._output import size
 from ._doctor_cluster import examine_cluster
 from ._finding import Finding
-from ._survey import Response
+from ._survey import Response, error_text
 
 _SLOW_SECONDS = 0.01
 """A slower disk write is noticeable, because every write to the cluster waits for the disks of a majority."""
@@ -69,7 +69,7 @@ def examine_node(config: NodeConfig, responses: Sequence[Response]) -> list[Find
     if own is not None and isinstance(own.error, ClusterUnreachable):
         responses = [each for each in responses if each is not own]
         if process:
-            findings.append(silent_process(process, own.address, "; ".join(own.error.reasons.values())))
+            findings.append(silent_process(process, own.address, error_text(own.error)))
     # The lock of a node in another container is not visible here, so a response also shows that it is running.
     if not process and not (own and own.status and own.status.node_id == config.node_id):
         findings += [*_free_space(config), *_ports(config), _not_running(config, responses)]

@@ -16,14 +16,14 @@ from twisted.internet.task import LoopingCall, deferLater
 
 from ..._util.addresses import address_rule, name_rule
 from ...client import ClusterClient
-from ...errors import ClusterUnreachable, ConsensusError, ExitCode, MembershipRefused, OutcomeUnknown
+from ...errors import ConsensusError, ExitCode, MembershipRefused, OutcomeUnknown
 from ...status import MembershipStatus, MemberStatus
 from .._exit import CommandFailed
 from .._options import YES
 from .._output import Output, confirmed, printable
 from ._doctor_cluster import lost_majority
 from ._remote import LONG_TIMEOUT, Remote, cluster_command, completions, is_distrusted
-from ._survey import Response, query_members
+from ._survey import Response, error_text, query_members
 
 _T = TypeVar("_T")
 _STARTUP_TIMEOUT: Final = 30.0
@@ -422,8 +422,7 @@ async def _snapshot(
             text = f"node {member.node_id} {out.good('has saved')} its state as of entry {position.index:,}"
             out.put("snapshot", {"id": member.node_id, **msgspec.to_builtins(position)}, text)
             return True
-    problem = "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
-    problem = problem or "none of the addresses leads to it; name its own in --endpoints"
+    problem = error_text(error) or "none of the addresses leads to it; name its own in --endpoints"
     text = f"node {member.node_id} {out.bad('has not saved')} its state: {printable(problem)}"
     out.put("snapshot", {"id": member.node_id, "problem": problem}, text)
     return False

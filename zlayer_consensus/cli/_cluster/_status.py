@@ -17,7 +17,7 @@ from .._output import Output, printable, size
 from ._doctor_cluster import examine_cluster, is_available
 from ._finding import first_error, show_findings
 from ._remote import Remote, cluster_command
-from ._survey import Response, best_informed, peer_reports, query_members
+from ._survey import Response, best_informed, error_text, peer_reports, query_members
 from ._tasks import show_tasks
 
 _POLL_INTERVAL: Final = 1.0
@@ -131,7 +131,7 @@ def _awaited(responses: Sequence[Response]) -> str:
         reasons = (problem.text for problem in best.problems if problem.kind == "release_differs")
         return f"{best.name}: {next(reasons, best.not_ready)}"
     problems = {node_id: _why_awaited(status) for node_id, status in _statuses(responses).items()}
-    errors = {each.address: each.error for each in responses}
+    errors = {each.address: error_text(each.error) for each in responses}
     found = {
         member.name: problems.get(member.node_id, errors.get(member.client_address) or "it does not respond")
         for member in best.members

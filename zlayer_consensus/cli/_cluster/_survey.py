@@ -48,6 +48,11 @@ class Response:
         return self.error is not None and not isinstance(self.error, ClusterUnreachable | WrongCluster)
 
 
+def error_text(error: ConsensusError | None) -> str:
+    """Return why a call to a single node has failed, without saying that no member responds; empty for None."""
+    return "; ".join(error.reasons.values()) if isinstance(error, ClusterUnreachable) else str(error or "")
+
+
 async def query_members(client: ClusterClient, remote: Remote) -> list[Response]:
     """Query the status at the addresses that the user gave, and then at all members that the responses list.
 
