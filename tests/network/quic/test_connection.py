@@ -103,6 +103,38 @@ class LossTests(SimulatedCase):
         self.assertLess(self.timed(caller.call(REQUESTS["vote"])), 3)
 
 
+class BusyLoopTests(SimulatedCase):
+    BURST = 17
+    """The most packets that aioquic's pacer releases at once: 16, and one for a rounding error."""
+
+    def sent_in_each_turn(self, other_work: float) -> list[int]:
+        """Return how many packets of a large message leave in each turn, on a LAN, if sending one takes 0.2 ms."""
+        self.patch(kit, "ROUND_TRIP", 0.001)
+        caller, network = self.connect(), self.network
+        send, counts = caller.port.send, [0]
+
+        def send_slowly(datagram: bytes, address: Address) -> None:
+            counts[-1] += 1
+            network.rightNow += 0.0002
+            send(datagram, address)
+
+        self.patch(caller.port, "send", send_slowly)
+        call = caller.call(append(2 << 20))
+        while not call.called:
+            counts.append(0)
+            network.rightNow += other_work
+            network.run(1e-6)
+        self.successResultOf(call)
+        return counts
+
+    def test_backlog_is_sent_in_several_bursts_in_each_turn(self) -> None:
+        """With one burst for each peer, a member that lags would get entries no faster than the others."""
+        self.assertGreater(max(self.sent_in_each_turn(0.01)), 4 * self.BURST)
+
+    def test_backlog_does_not_hold_the_event_loop_for_more_than_eight_bursts(self) -> None:
+        self.assertLessEqual(max(self.sent_in_each_turn(0.002)), 8 * self.BURST)
+
+
 class SilenceTests(SimulatedCase):
     def test_idle_connection_stays_open(self) -> None:
         caller = self.connect()

@@ -39,6 +39,8 @@ _COPY_DELAY: Final = 0.002
 """Seconds until the second copy is sent. In the same packet, it would be lost together with the first."""
 _MAX_STREAMS: Final = 256
 """With this many open streams, segments are sent only once. aioquic visits each stream for every packet."""
+_MAX_BURSTS: Final = 8
+"""How many bursts a connection sends in one turn of the event loop. aioquic's pacer limits each to about 16 packets."""
 _MAX_UNACKNOWLEDGED: Final = 4 << 20
 """The producer is paused while more bytes than this wait for the peer."""
 _MAX_HELD: Final = 32 << 20
@@ -338,9 +340,19 @@ class Connection:
         return True
 
     def _transmit(self, now: float) -> None:
-        for datagram, address in self._quic.datagrams_to_send(now):
-            self._datagrams += 1
-            self._port.send(datagram, address)
+        """Send what the congestion window and the pacer allow, also for the time that the sending itself takes.
+
+        With a single burst in each turn, a busy leader would send to all peers at the same low rate, and one that lags
+        could not catch up.
+        """
+        for _ in range(_MAX_BURSTS):
+            burst = self._quic.datagrams_to_send(now)
+            self._datagrams += len(burst)
+            for datagram, address in burst:
+                self._port.send(datagram, address)
+            if len(burst) <= 1:  # either nothing is left, or the next packet is not due yet
+                break
+            now = self._clock.seconds()
 
     def _update_producer(self) -> None:
         if self._open and self._producer is not None and self._long_stream is not None:
