@@ -81,9 +81,12 @@ class ConsensusConfig:
     rpc_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
     snapshot_timeout: Annotated[float, Meta(ge=0.001, le=86_400)] = 60.0
     proposal_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 10.0
+
+    # These three belong to replicated classes.
     method_timeout: Annotated[float, Meta(ge=0.001, le=3600)] = 5.0
     probation: Annotated[float, Meta(ge=0, le=86_400)] = 30.0
     release_label: str = ""
+
     max_proposal_bytes: Annotated[int, Meta(ge=1, le=16 << 20)] = 1544 << 10
     max_pending_proposals: Annotated[int, Meta(ge=1, le=10_000_000)] = 20_000
     max_pending_bytes: Annotated[int, Meta(ge=1, le=1 << 40)] = 64 << 20
