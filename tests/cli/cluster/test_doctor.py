@@ -25,8 +25,8 @@ from tests.kits.web.hosts import client_resource
 from zlayer_consensus.cli._cluster import _doctor_node
 from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, examine_setup, works
 from zlayer_consensus.cli._cluster._doctor_node import examine_node, load_node, silent_process
-from zlayer_consensus.cli._cluster._finding import Finding, show_findings
 from zlayer_consensus.cli._cluster._survey import Response
+from zlayer_consensus.cli._finding import Finding, show_findings
 from zlayer_consensus.cli._output import Output
 from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.errors import ClusterUnreachable, ExitCode, RequestRefused

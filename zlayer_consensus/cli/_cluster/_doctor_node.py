@@ -17,10 +17,10 @@ from ..._util.sync import sync_data
 from ...daemon import NodeConfig, bound_to, connection_limits, effective_config, load_config
 from ...errors import ClusterUnreachable, ConfigError, ExitCode, StorageError, StorageFailed
 from ...storage import RealFileSystem, own_stores
+from .._finding import Finding
 from .._log._directory import DataDirectory, as_owner
 from .._output import size
 from ._doctor_cluster import examine_cluster
-from ._finding import Finding
 from ._survey import Response, error_text
 
 _SLOW_SECONDS = 0.01

@@ -1,0 +1,1 @@
+"""What a state in SQLite adds to the ``zconsensus`` command."""
