@@ -7,7 +7,7 @@ service into a process of its own, and only they change that process.
 - ``_node_service``, ``_assembly``, ``_transport``, ``_dependents``: the service, and its parts.
 - ``_config``, ``_environment``, ``_application``: its configuration, and the application that this names.
 - ``_check``, ``_replay``: run an application on saved data, without a node.
-- ``_api``: the HTTP interface for clients.
+- ``_api``, ``_plugin``: the HTTP interface for clients, and what the bundled applications may add to it.
 - ``_backups``, ``_client_address``: scheduled backups, and the check of the advertised address.
 - ``_process``: the operating system.
 """

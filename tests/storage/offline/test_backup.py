@@ -30,9 +30,9 @@ from tests.kits.web.hosts import client_resource
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._http import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
-from zlayer_consensus.node import BackupReader, ConsensusNode, InitialMember, encode_members, without_sessions
+from zlayer_consensus.node import BackupReader, ConsensusNode, InitialMember, encode_members
 from zlayer_consensus.node._state._recovery import recover
-from zlayer_consensus.node._state._sessions import SessionTable
+from zlayer_consensus.node._state._sessions import SessionTable, without_sessions
 from zlayer_consensus.raft import HardState, LogId
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor, MemStateMachine
 from zlayer_consensus.storage._offline.backup import _HEAD, BackupDamage, BackupFile

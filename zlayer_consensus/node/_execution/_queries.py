@@ -45,6 +45,10 @@ class QueryCall:
         self._types, self._clock = types, clock
         self._codec = types.result_codec(self.query)
 
+    def restart_timeout(self, now: float) -> None:
+        """Let the timeout count from ``now``, because the time for which a live query has waited does not count."""
+        self.deadline = now + self.timeout
+
     def convert(self, result: object) -> object:
         """Return a result as the caller gets it."""
         return self._codec.encode(result) if self.encoded else self._codec.copy(result)

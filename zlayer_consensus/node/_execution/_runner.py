@@ -147,8 +147,3 @@ class Runner(Part):
 def time_limit_error(seconds: float, progress: str) -> TimeoutError:
     """Return the exception of a method that has not ended in time."""
     return TimeoutError(f"it has run for more than method_timeout ({seconds:g} s)" + (progress and f"; {progress}"))
-
-
-def still_running_error() -> TimeoutError:
-    """Return the exception of a call that does not start, because its method hangs."""
-    return TimeoutError("an earlier call of this method has exceeded method_timeout, and is still running")

@@ -45,7 +45,7 @@ class ReplayCheck(Part):
         self._on_readable = on_readable
         self._checking: Deferred[None] | None = None
         if expected is not None:
-            state.why_unreadable = f"it replays its log, and has yet to check its state after entry {expected.entry}"
+            state.forbid_reads(f"it replays its log, and has yet to check its state after entry {expected.entry}")
 
     def digest_applied(self) -> None:
         """Check the state if the record describes the ``DIGEST`` entry that was just applied."""
@@ -61,14 +61,16 @@ class ReplayCheck(Part):
         finally:
             resume()
         if digest == expected.digest:
-            self._expected, self._state.why_unreadable = None, ""
+            self._expected = None
+            self._state.allow_reads()
             self._on_readable()
         else:
             self._lifecycle.fail(ReplayDiverged(expected.entry, digest, expected.digest))
 
     def cancel(self) -> None:
         """Check nothing, because a leader's snapshot has replaced the state."""
-        self._expected, self._state.why_unreadable = None, ""
+        self._expected = None
+        self._state.allow_reads()
         if self._checking is not None:
             self._checking.cancel()
 

@@ -10,19 +10,24 @@ from typing import BinaryIO
 
 import click
 
-from ... import node
+from ..._seam import (
+    FILE,
+    NEW_FILE,
+    CommandFailed,
+    Output,
+    SessionTable,
+    at_time,
+    common_options,
+    open_regular,
+    verified,
+    without_sessions,
+)
 from ..._util.sync import sync_directory_of, sync_file
-from ...cli._exit import CommandFailed
-from ...cli._files import open_regular
-from ...cli._options import FILE, NEW_FILE, common_options
-from ...cli._output import Output, at_time
-from ...cli._verified import verified
 from ...errors import ExitCode
-from ...node import Application, SessionTable, without_sessions
+from ...node import Application
 from ...raft import LogId, Member, Membership, SnapshotPoint
 from ...storage import encode_backup
-from .. import SQLITE_MAGIC, ordinary_file, snapshot_file
-from .. import describe_changes as describe_changes  # noqa: PLC0414  # for the log tool
+from .._files import SQLITE_MAGIC, ordinary_file, snapshot_file
 
 _CHUNK_BYTES = 256 << 10
 
@@ -40,7 +45,9 @@ def backup_of_database(path: str, application: Application, beside: str, time_ms
     :param beside: a directory, which need not exist, on the disk that is to hold temporary files.
     :raises CommandFailed: if the file cannot be the application's state.
     """
-    release = node.declaration_of(application, application.make_machine())
+    from ..._seam import declaration_of  # it loads the node, which ``export`` does not need
+
+    release = declaration_of(application, application.make_machine())
     stand_in = Member(1, bytes(16), "localhost:1", "localhost:2", "file")  # a restore replaces the members
     point = SnapshotPoint(LogId(1, 1), Membership.initial([stand_in], release.levels, release.schema), time_ms, 0)
     while not os.path.isdir(beside):

@@ -1,0 +1,49 @@
+"""The list of the applications that come with the toolkit. Nothing else in the toolkit imports them.
+
+Each line names an object as ``package.module:attribute``, and that is imported only by the programs that use it. An
+application is taken out by deleting its package, its lines here, and its exports in the ``__init__.pyi`` files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pkgutil import resolve_name
+from typing import Final, TypeVar
+
+_Plugin = TypeVar("_Plugin")
+
+APPLICATIONS: Final[Mapping[str, str]] = {
+    "kv": "zlayer_consensus.kv:APPLICATION",
+}
+"""The short names that ``node.application`` accepts."""
+
+DAEMON: Final[Sequence[str]] = [
+    "zlayer_consensus.replicated._daemon:Classes",
+]
+"""The subclasses of ``DaemonPlugin``. Every node with an HTTP interface loads them, whichever application it runs."""
+
+CLI: Final[Sequence[str]] = [
+    "zlayer_consensus.kv._cli:Store",
+    "zlayer_consensus.replicated._cli:Classes",
+    "zlayer_consensus.sqlite._cli:Databases",
+]
+"""The subclasses of ``CliPlugin``, for the ``zconsensus`` command."""
+
+SIMULATOR: Final[Sequence[str]] = [
+    "zlayer_consensus.kv._simulation:Store",
+    "zlayer_consensus.replicated._simulation:Classes",
+]
+"""The subclasses of ``SimulatorPlugin``."""
+
+PRELOADED: Final[Sequence[str]] = [
+    "zlayer_consensus.replicated._fields",
+]
+"""Modules that the nodes of ``zconsensus dev`` import in advance, so that they start sooner after a change."""
+
+
+def load_plugins(names: Iterable[str], base: type[_Plugin]) -> Iterator[_Plugin]:
+    """Yield an instance of each of the named subclasses of ``base``. Each is imported when its turn has come."""
+    for name in names:
+        plugin = resolve_name(name)()
+        assert isinstance(plugin, base), name
+        yield plugin
