@@ -1,0 +1,84 @@
+"""Checks that the toolkit works without its applications: ``python -m tests.acceptance.toolkit_alone [--tests]``.
+
+It copies the project, and deletes the three packages, their tests, and the lines that plug them in and export their
+names. In that copy, every module has to import, the demo has to pass, and the tests of ``raft``, ``storage``,
+``network`` and ``node`` have to load.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from tests import ROOT
+
+_APPLICATIONS = ("kv", "replicated", "sqlite")
+_COPIED_FOLDERS = ("zlayer_consensus", "twisted", "tests", "examples", "docs")
+_FILES_THAT_NAME_THEM = ("_plugins.py", "__init__.pyi", "aio/__init__.pyi", "blocking/__init__.pyi")
+_LINE_THAT_NAMES_ONE = re.compile(r'^(from \.+|    .*"zlayer_consensus\.)(kv|replicated|sqlite)\b.*\n', re.MULTILINE)
+_CENTRAL_TESTS = ("tests/raft", "tests/storage", "tests/network", "tests/node")
+
+_IMPORT_EVERYTHING = """
+import importlib, os, pkgutil
+import zlayer_consensus
+
+assert os.path.samefile(zlayer_consensus.__path__[0], "zlayer_consensus"), "this is not the copy"
+names = [each.name for each in pkgutil.walk_packages(zlayer_consensus.__path__, "zlayer_consensus.")]
+for name in ["zlayer_consensus", *names]:
+    if not name.endswith(".__main__"):
+        module = importlib.import_module(name)
+        for exported in getattr(module, "__all__", ()):
+            getattr(module, exported)
+print(len(names), "modules import without the applications")
+"""
+
+
+def copy_without_applications(copy: Path) -> None:
+    """Copy the project into an empty directory, and take the applications out."""
+    for folder in _COPIED_FOLDERS:
+        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("_build", "dropin.cache"))
+    for file in ("pyproject.toml", "README.md"):
+        shutil.copyfile(ROOT / file, copy / file)
+
+    for name in _APPLICATIONS:
+        shutil.rmtree(copy / "zlayer_consensus" / name)
+        shutil.rmtree(copy / "tests" / name)
+    for file in _FILES_THAT_NAME_THEM:
+        path = copy / "zlayer_consensus" / file
+        text = path.read_text(encoding="utf-8")
+        path.write_text(_LINE_THAT_NAMES_ONE.sub("", text), encoding="utf-8")
+
+
+def _run_python(copy: Path, *arguments: str) -> None:
+    """Run Python so that it finds the copy before the installed project."""
+    environment = {**os.environ, "PYTHONPATH": str(copy)}
+    done = subprocess.run([sys.executable, *arguments], cwd=copy, env=environment, check=False)
+    if done.returncode != 0:
+        sys.exit("FAILED: the toolkit needs one of its applications")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--tests", action="store_true", help="run those tests, instead of only loading them")
+    options = parser.parse_args()
+
+    with TemporaryDirectory(prefix="zconsensus-alone-") as directory:
+        copy = Path(directory)
+        copy_without_applications(copy)
+        _run_python(copy, "-c", _IMPORT_EVERYTHING)
+        _run_python(copy, "-m", "zlayer_consensus.cli", "--help")
+        _run_python(copy, "examples/demo/demo.py")
+        if options.tests:
+            _run_python(copy, "-m", "pytest", "--quiet", "--numprocesses=auto", "-m", "", *_CENTRAL_TESTS)
+        else:
+            _run_python(copy, "-m", "pytest", "--quiet", "--quiet", "--collect-only", "-m", "", *_CENTRAL_TESTS)
+
+
+if __name__ == "__main__":
+    main()
