@@ -21,7 +21,8 @@ def advance_time(s: State, leader: LeaderState) -> int:
     The leader calls this at every tick and before every append, so time from before an entry is never added after it.
     """
     limit = s.config.election_timeout_max
-    step, leader.counted_at = min(s.now - leader.counted_at, limit), s.now
+    step = min(s.now - leader.counted_at, limit)
+    leader.counted_at = s.now
     if s.commit_index == s.log.last.index:
         leader.committed_at = s.now
     is_confirmed = s.now - min(leader.confirmed_at, leader.committed_at) <= limit

@@ -68,7 +68,9 @@ def _ask(s: State, voters: frozenset[int] | set[int]) -> None:
 
 def ask_again(s: State) -> None:
     """Repeat the vote requests that were lost, or refused during a failover."""
-    voters, s.campaign.unasked, s.campaign.ask_again_at = s.campaign.unasked, set(), math.inf
+    voters = s.campaign.unasked
+    s.campaign.unasked = set()
+    s.campaign.ask_again_at = math.inf
     _ask(s, voters & s.membership.all_voters)
 
 
@@ -93,7 +95,8 @@ def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -
         s.reply(token, VoteReply(s.term, message.campaign, True, granted))
         return
     if message.term > s.term and not sticky:
-        deadline, led = s.election_deadline, s.role is Role.LEADER
+        deadline = s.election_deadline
+        led = s.role is Role.LEADER
         s.become_follower(message.term, None, "newer_term", sender)
         if not led:
             # Only a granted vote resets the election timer (§5.2). Otherwise a member with a fast clock and an old log

@@ -20,7 +20,8 @@ _CONFIG = int(EntryKind.CONFIG)
 
 def check_append(message: AppendRequest) -> None:
     """Refuse an append that no correct leader would send, before anything changes (H-27, A-22)."""
-    prev, entries = message.prev, message.entries
+    prev = message.prev
+    entries = message.entries
     if prev.index < 0 or not 0 <= prev.term <= message.term:
         raise InvalidMessage(f"append: {prev} cannot precede entries of term {message.term}")
     if prev.index + len(entries) > MAX_INDEX:
@@ -83,7 +84,8 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
     stream = (message.term, message.stream)
     if stream > inbox.stream:
         release_held(s)
-        inbox.stream, inbox.next_seq = stream, 0
+        inbox.stream = stream
+        inbox.next_seq = 0
     early = stream == inbox.stream and message.seq > inbox.next_seq
     if early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.effective_inflight_appends:
         inbox.held[message.seq] = (token, message)
@@ -103,7 +105,9 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
 def release_held(s: State) -> None:
     """Process held appends although earlier ones are missing. The replies report the gap to the leader."""
     inbox = s.inbox
-    held, inbox.held, inbox.deadline = inbox.held, {}, math.inf
+    held = inbox.held
+    inbox.held = {}
+    inbox.deadline = math.inf
     for seq in sorted(held):
         token, message = held[seq]
         inbox.next_seq = max(inbox.next_seq, seq + 1)

@@ -121,7 +121,9 @@ class LogView:
 
     def append(self, entries: Sequence[Entry]) -> bool:
         """Append contiguous entries after ``last``; return whether a configuration is among them."""
-        index, size, configs = self.last.index, 0, len(self._configs)
+        index = self.last.index
+        size = 0
+        configs = len(self._configs)
         term = self.last.term if self._run_firsts else -1
         for entry in entries:
             at, entry_term, kind, raw = entry
@@ -197,8 +199,12 @@ class LogView:
         """Drop everything: the log now starts after ``to``, where an installed snapshot ends."""
         self.purged = self.last = to
         self.durable = min(self.durable, to.index)
-        self._run_firsts, self._run_terms, self._tail, self._marks = [], [], [], []
-        self._tail_first, self._tail_bytes = to.index + 1, 0
+        self._run_firsts = []
+        self._run_terms = []
+        self._tail = []
+        self._marks = []
+        self._tail_first = to.index + 1
+        self._tail_bytes = 0
         self._configs = [(to.index, membership)]
 
     def _trim(self) -> None:

@@ -246,7 +246,8 @@ class Membership:
 
     def _with_successor(self, change: ReplaceMember) -> Membership:
         self._check_known({change.node_id})
-        old, others = self.members[change.node_id], dict(self.members)
+        old = self.members[change.node_id]
+        others = dict(self.members)
         del others[old.node_id]  # its name and its addresses are the successor's from now on
         promoted = old.node_id in self.voters | self.auto_promote
         added = dataclasses.replace(self, members=others, auto_promote=self.auto_promote - {old.node_id})

@@ -217,7 +217,9 @@ class Progress:
         if reply.term != request.term:
             return
         self.replied(now)
-        self.levels, self.schema_id, self.full = reply.levels, reply.schema_id, reply.full
+        self.levels = reply.levels
+        self.schema_id = reply.schema_id
+        self.full = reply.full
         if reply.writing or reply.full:
             self.progressed_at = now
         if reply.round == request.round:

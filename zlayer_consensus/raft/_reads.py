@@ -64,7 +64,8 @@ def confirm(s: State, leader: LeaderState) -> None:
     if leader.confirmed < confirmed == leader.round:
         leader.round_burst.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
     if confirmed > leader.confirmed:
-        leader.confirmed, leader.confirmed_at = confirmed, s.now
+        leader.confirmed = confirmed
+        leader.confirmed_at = s.now
     while leader.open_reads and leader.open_reads[0].number <= confirmed:
         done = leader.open_reads.popleft()
         s.out.reads += tuple([ReadReady(each.token, done.index) for each in done.reads if each.remote_context is None])
@@ -97,7 +98,8 @@ def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -
 
 def _ask(s: State) -> None:
     if s.reads.awaited not in s.reads.asked and s.reads.waiting and s.leader_id is not None:
-        tokens, s.reads.waiting = s.reads.waiting, []
+        tokens = s.reads.waiting
+        s.reads.waiting = []
         s.reads.awaited = _send(s, s.leader_id, tokens, lazy=False)
 
 

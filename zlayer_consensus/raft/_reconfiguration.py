@@ -114,11 +114,13 @@ def raise_levels(s: State, leader: LeaderState) -> None:
 
     The driver may hold the levels until the members' states have been compared; see ``RaftCore.states_agree``.
     """
-    waiting, leader.rise_waits_since = leader.rise_waits_since, None
+    waiting = leader.rise_waits_since
+    leader.rise_waits_since = None
     settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit_index
     if not settled or s.membership.joint or s.offered_levels == s.membership.levels:
         return
-    now, schema = s.membership.levels, s.membership.schema
+    now = s.membership.levels
+    schema = s.membership.schema
     toolkit, version = s.offered_levels
     for node_id in s.membership.members.keys() - {s.node_id}:
         p = leader.peers[node_id]

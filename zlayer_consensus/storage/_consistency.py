@@ -69,7 +69,8 @@ def check_owner(identity: Identity, manifest: Manifest | None, configs: Iterable
     """
     if manifest is None:
         return
-    last, saved = manifest.point.last, manifest.point.membership
+    last = manifest.point.last
+    saved = manifest.point.membership
     path = f"snap/{last.index}-{last.term}"
     if (member := saved.members.get(identity.node_id)) is None:
         for entry in configs:

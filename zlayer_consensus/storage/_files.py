@@ -201,7 +201,8 @@ def _write_all(fd: int, data: bytes, offset: int) -> None:
     while True:
         if written == 0:
             raise OSError(errno.EIO, "a write took no bytes")
-        rest, offset = rest[written:], offset + written
+        rest = rest[written:]
+        offset = offset + written
         if not rest:
             return
         written = os.pwrite(fd, rest, offset)
@@ -265,7 +266,8 @@ class _RealFile:
     def close(self) -> None:
         if self._fd < 0:
             return
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         with _translated("close", self.path):
             os.close(fd)
 
@@ -280,7 +282,8 @@ class _RealLock:
     def release(self) -> None:
         if self._fd >= 0:
             _held_locks.discard(self)
-            fd, self._fd = self._fd, -1
+            fd = self._fd
+            self._fd = -1
             try:
                 # A forked child shares the lock. Closing alone would leave it to the child, and if the child unlocked
                 # it, the parent would lose it.

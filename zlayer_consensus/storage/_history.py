@@ -137,10 +137,13 @@ def _of_directory(files: _OpenFiles, directory: str, snapshots: str | None, want
         oldest, last = max(usable) + 1, max(usable)
     starts = sorted(index for index in usable if index + 1 >= oldest)
     start = max((index for index in starts if wanted is None or index < wanted), default=starts[0])
-    point, chunks, parts = LOG_START, None, []
+    point = LOG_START
+    chunks = None
+    parts = []
     if (snapshot := usable[start]) is not None and (manifest := snapshot.manifest) is not None:
         reader = PartsReader(files, snapshot.path, manifest, BLOCK_BYTES)
-        point, chunks = manifest.point, _unless_deleted(chain.from_iterable(iter(reader.chunks, [])))
+        point = manifest.point
+        chunks = _unless_deleted(chain.from_iterable(iter(reader.chunks, [])))
         parts = [f"{snapshot.path}/{part}" for part in range(len(manifest.parts))]
     files.keep_open(parts + [each.path for each in log.segments if each.last > start])
 

@@ -18,7 +18,8 @@ def check_pair(log_store: ILogStore, store: IStateMachineStore) -> None:
 
     :raises ConfigError: if the pair would work at first, and fail at a later start.
     """
-    log, snapshots = type(log_store).__name__, type(store).__name__
+    log = type(log_store).__name__
+    snapshots = type(store).__name__
     if isinstance(store, MemStateMachine) and not is_in_memory(log_store):
         rule = (
             f"it keeps its snapshots in memory, so once the log of {log} is purged, a restart would lose all data. "

@@ -67,7 +67,8 @@ def _meant_for(contract: Any, machine: object) -> list[str]:
     if contract is IWorkingDirectory:  # its names are common ones
         has_all = all(hasattr(machine, name) for name in wanted)
         return wanted if has_all and not _problem_with(contract, machine) else []
-    names, found = tuple(dir(machine)), list[str]()
+    names = tuple(dir(machine))
+    found = list[str]()
     for name in wanted:
         found += [each for each in _similar(name, names) if callable(inspect.getattr_static(machine, each, None))][:1]
     return found

@@ -49,8 +49,11 @@ class MemLogStore:
     def reopened(self) -> MemLogStore:
         """Return a new store with this one's identity and content, not yet open. This one is closed."""
         other = MemLogStore(self.identity.node_id, random_bytes=self._random_bytes)
-        other.identity, other._index, other._entries = self.identity, self._index, self._entries
-        other.run_id, other.known_run_ids = self.run_id.next(other.run_id.ids), self.known_run_ids
+        other.identity = self.identity
+        other._index = self._index
+        other._entries = self._entries
+        other.run_id = self.run_id.next(other.run_id.ids)
+        other.known_run_ids = self.known_run_ids
         self._opened, self._failure = True, StorageFailed("use", "memory", "the store was reopened")
         return other
 

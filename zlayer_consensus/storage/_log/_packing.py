@@ -83,7 +83,8 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
         if isinstance(item, Purge):
             record.add(item)
             continue
-        entries, state = item.entries, item.hard_state
+        entries = item.entries
+        state = item.hard_state
         # Each entry has a length field of 4 bytes.
         size = sum([len(entry.raw) + 4 for entry in entries])
         if record.length and record.length + size > limit:
@@ -122,6 +123,7 @@ def _chunks(entries: Sequence[Entry], limit: int) -> Iterator[tuple[Sequence[Ent
         length = len(entry.raw) + 4
         if size and size + length > limit:
             yield entries[start:at], size
-            start, size = at, 0
+            start = at
+            size = 0
         size += length
     yield entries[start:], size

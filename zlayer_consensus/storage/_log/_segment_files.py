@@ -163,13 +163,15 @@ class SegmentFiles:
     def _drop_spare(self) -> None:
         """Delete the prepared segment: on a full disk, the reserve comes first."""
         if self._spare is not None:
-            file, self._spare = self._spare[0], None
+            file = self._spare[0]
+            self._spare = None
             file.close()
             self._file_system.remove(file.path)
 
     def _fill_reserve(self, size: int) -> bool:
         """Create the reserve; return whether there was space."""
-        fs, temporary = self._file_system, f"{self._reserve}.tmp"
+        fs = self._file_system
+        temporary = f"{self._reserve}.tmp"
         if fs.exists(temporary):
             fs.remove(temporary)
         file = fs.create(temporary)
@@ -188,7 +190,8 @@ class SegmentFiles:
     def close(self) -> None:
         """Close the prepared segment. The next ``open`` deletes its file."""
         if self._spare is not None:
-            file, self._spare = self._spare[0], None
+            file = self._spare[0]
+            self._spare = None
             file.close()
 
     def _spare_path(self, seq: int) -> str:

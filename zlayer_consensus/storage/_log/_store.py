@@ -150,7 +150,8 @@ class FileLogStore:
     def _found(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
         self._recovered = True
         self.identity, start, run_ids = result
-        self.run_id, self.known_run_ids = run_ids.run_id, run_ids.known_run_ids
+        self.run_id = run_ids.run_id
+        self.known_run_ids = run_ids.known_run_ids
         self._purged = start.purged.index
         self._warn()
         return start
@@ -257,7 +258,8 @@ class FileLogStore:
         self._failure = error
         if self._recovered:
             self.log.critical("The log in {directory} failed: {error}", directory=self._directory, error=error)
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         for _, done in pending:
             done.errback(error)
 
@@ -275,7 +277,8 @@ class FileLogStore:
 
     def _write_group(self) -> None:
         """Start writing all pending items."""
-        group, self._pending = self._pending, []
+        group = self._pending
+        self._pending = []
         self._writing = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
@@ -380,6 +383,7 @@ class FileLogStore:
 
     def _report_closed(self, result: Failure | None) -> None:
         self._closed = True
-        waiters, self._close_waiters = self._close_waiters, []
+        waiters = self._close_waiters
+        self._close_waiters = []
         for waiter in waiters:
             waiter.callback(result)

@@ -110,7 +110,8 @@ class LogWriter:
         return identity, start, self._run_ids.record
 
     def _open(self) -> tuple[Identity, RecoveredState]:
-        fs, layout = self._file_system, self._layout
+        fs = self._file_system
+        layout = self._layout
         fs.mkdir(layout.directory)
         self._lock = fs.lock(layout.lock)
         self._files.fit(fs.total(layout.directory))
@@ -148,7 +149,8 @@ class LogWriter:
 
     def _create_log(self) -> None:
         """Create a new log. The identity comes last: a log with an identity but no segments counts as damaged."""
-        fs, layout = self._file_system, self._layout
+        fs = self._file_system
+        layout = self._layout
         sync_parent(fs, layout.directory)
         fs.mkdir(layout.wal)
         fs.sync_dir(layout.directory)
@@ -263,7 +265,8 @@ class LogWriter:
         Recovery relies on the order: the new file is durable under its name before the old one is sealed, and the seal
         is durable before the first record is written to the new file.
         """
-        old, index = self._index.active, self._index
+        old = self._index.active
+        index = self._index
         wanted = SEGMENT_HEADER + room
         header = self._header(
             old.header.seq + 1, old.end, old.chain, index.summary, max(self._files.segment_bytes, wanted)
@@ -277,7 +280,8 @@ class LogWriter:
             self._file.close()
         old.sealed, old.seal_bytes = True, len(seal)
         index.segments.append(segment)
-        self._file, self._closed = file, True
+        self._file = file
+        self._closed = True
 
     def _header(self, seq: int, previous_end: int, chain: int, summary: Summary, size: int) -> SegmentHeader:
         salt = int.from_bytes(self._random_bytes(4), "little")
@@ -302,7 +306,8 @@ class LogWriter:
         return replace(space, segments=tuple((each.first, each.end) for each in self._index.segments))
 
     def _update_needs_purge(self) -> None:
-        oldest, active = self._index.segments[0], self._index.active
+        oldest = self._index.segments[0]
+        active = self._index.active
         almost_full = active.header.size - active.end < max(active.header.size // 2, _MIN_FREE_BYTES)
         # A purge helps only if it can free the oldest segment, and uncommitted entries are never purged.
         helps = oldest is not active and oldest.last <= self._index.committed

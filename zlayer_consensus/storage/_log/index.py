@@ -72,7 +72,8 @@ class LogIndex:
     def _append(self, batch: Batch, offset: int) -> None:
         if batch.first != self.last.index + 1:
             raise BrokenRule(f"entry {batch.first} does not follow the log's last entry {self.last}")
-        first_term, last_term = batch.terms[0][1], batch.terms[-1][1]
+        first_term = batch.terms[0][1]
+        last_term = batch.terms[-1][1]
         if first_term < self.last.term:
             raise BrokenRule(f"entry {batch.first} of term {first_term} follows {self.last}")
         self.segments[-1].add(batch, offset)
@@ -106,7 +107,8 @@ class LogIndex:
         for segment in self.segments:
             segment.cut(0)
         self.active.restart(0)
-        self.active.first, self.active.last = position.index + 1, position.index
+        self.active.first = position.index + 1
+        self.active.last = position.index
         self.needed = 0
         self.last = self.purged = position
         self.committed = position.index

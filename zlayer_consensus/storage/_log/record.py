@@ -18,7 +18,9 @@ SECTOR = 512
 PAGE = 4096
 """A MARK starts on a new page, so that no single lost page contains both the MARK and the record before it."""
 
-BATCH, MARK, SEAL = 1, 2, 3
+BATCH = 1
+MARK = 2
+SEAL = 3
 _TYPES = frozenset((BATCH, MARK, SEAL))
 _MAGIC = b"ZLrc"
 _STRIPED = 1
@@ -39,7 +41,11 @@ _TAG = struct.Struct("<B3xI")
 _PAIR = struct.Struct("<QQ")
 _STATE = struct.Struct("<QQQ")
 _INDEX = struct.Struct("<Q")
-_TRUNCATE, _ENTRIES, _SET_STATE, _RESET, _PURGE = 1, 2, 3, 4, 5
+_TRUNCATE = 1
+_ENTRIES = 2
+_SET_STATE = 3
+_RESET = 4
+_PURGE = 5
 
 # The start of an encoded entry (raft.Entry): index and term. The kind is the last byte of its header.
 _ENTRY = struct.Struct("<QQ")
@@ -199,8 +205,10 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
 
     :raises ValueError: if the indexes have a gap, the terms decrease, or an entry's bytes belong to another entry.
     """
-    first, count = entries[0].index, len(entries)
-    expected, term = first, -1
+    first = entries[0].index
+    count = len(entries)
+    expected = first
+    term = -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
     buffers = [_TAG.pack(_ENTRIES, count)]
@@ -277,8 +285,10 @@ def _decode_batch(payload: bytes, at: int, count: int) -> tuple[Batch, int]:
     at += 4 * count
     if not count or min(lengths) < ENTRY_OVERHEAD or at + sum(lengths) > len(payload):
         raise BadRecord("the lengths of the entries do not match the size of the record")
-    unpack, expected = _ENTRY.unpack_from, _INDEX.unpack_from(payload, at)[0]
-    first, term = expected, -1
+    unpack = _ENTRY.unpack_from
+    expected = _INDEX.unpack_from(payload, at)[0]
+    first = expected
+    term = -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
     for length in lengths:

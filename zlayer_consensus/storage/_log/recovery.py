@@ -180,8 +180,10 @@ class _Recovery:
 
     def _load_sealed(self, index: LogIndex, segment: Segment, following: Segment, newest: bool) -> None:
         """Add a segment that has a successor. Only its seal is read, if there is one."""
-        base, last = segment.header.last.index + 1, following.header.last.index
-        end, chain = following.header.previous_end, following.header.chain
+        base = segment.header.last.index + 1
+        last = following.header.last.index
+        end = following.header.previous_end
+        chain = following.header.chain
         try:
             seal, size = read_seal(self._file_system, segment.path, end, segment.header.salt, chain)
         except (BadRecord, BadSegment) as error:
@@ -192,7 +194,9 @@ class _Recovery:
         if (seal.next_seq, seal.last, seal.last_term) != (following.header.seq, ends, following.header.last.term):
             raise StorageCorrupt(segment.path, end, "the seal does not match the next segment", base, last)
         segment.apply_seal(seal)
-        segment.end, segment.chain, segment.seal_bytes = end, chain, size
+        segment.end = end
+        segment.chain = chain
+        segment.seal_bytes = size
         index.add_sealed(segment)
 
     def _never_sealed(self, index: LogIndex, segment: Segment, following: Segment) -> bool:

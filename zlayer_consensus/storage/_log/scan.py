@@ -161,7 +161,8 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
         if header.type == SEAL:
             segment.sealed = True
             break
-        segment.end, segment.chain = at + header.size, header.chain
+        segment.end = at + header.size
+        segment.chain = header.chain
     return Tail(last_record, closed, 0)
 
 
@@ -176,7 +177,8 @@ def _at_risk(index: LogIndex) -> int:
 
 def _next_record(window: Window, segment: Segment, index: LogIndex) -> tuple[RecordHeader, bytes] | None:
     """Return the record at the segment's end, or None if it was not completely written."""
-    at, salt = segment.end, segment.header.salt
+    at = segment.end
+    salt = segment.header.salt
     sector = window.get(at, SECTOR)
     if sector == _ZERO_SECTOR:
         return None
@@ -198,7 +200,9 @@ def _next_record(window: Window, segment: Segment, index: LogIndex) -> tuple[Rec
 
 def _skip_to_mark(window: Window, segment: Segment) -> bool:
     """Move the segment's end to the next page if there is a MARK, with only zeros before it."""
-    end, position, salt = segment.end, mark_position(segment.end), segment.header.salt
+    end = segment.end
+    position = mark_position(segment.end)
+    salt = segment.header.salt
     if position == end or position >= segment.header.size or any(window.get(end, position - end)):
         return False
     if not is_mark(window, position, salt, segment.chain):
@@ -269,14 +273,16 @@ def walk_entries(file_system: IFileSystem, index: LogIndex, first: int, last: in
         offset, limit = segment.locate(first)
         limit = min(limit, last)
         if window is None or read is not segment:
-            read, window = segment, Window(file_system, segment.path, segment.header.size, _READ_WINDOW)
+            read = segment
+            window = Window(file_system, segment.path, segment.header.size, _READ_WINDOW)
         yield from _walk(window, segment, offset, first, limit)
         first = limit + 1
 
 
 def _walk(window: Window, segment: Segment, offset: int, first: int, last: int) -> Iterator[Entry]:
     """Iterate over entries ``first`` to ``last`` of a segment, whose records start at ``offset``."""
-    size, salt = segment.header.size, segment.header.salt
+    size = segment.header.size
+    salt = segment.header.salt
     expected = first
     while expected <= last:
         if offset < SEGMENT_HEADER or offset + SECTOR > size:

@@ -133,7 +133,8 @@ def decode_header(data: bytes) -> SegmentHeader:
         raise BadSegment("it is not a segment of this format")
     values = _FIELDS.unpack_from(data, _PREAMBLE.size)
     cluster_id, node_id, incarnation, seq, size, salt, chain, previous_end = values[:8]
-    last, purged = LogId(*values[8:10]), LogId(*values[10:12])
+    last = LogId(*values[8:10])
+    purged = LogId(*values[10:12])
     return SegmentHeader(
         cluster_id if any(cluster_id) else b"", node_id, incarnation, seq, size, salt, chain, previous_end,
         last, purged, HardState(*values[12:15]), values[15],
@@ -216,7 +217,8 @@ class Segment:
     def restart(self, last: int) -> None:
         """Continue after ``last``, which is before the segment's first entry."""
         self.floor = min(self.floor, last)
-        self.first, self.last = last + 1, last
+        self.first = last + 1
+        self.last = last
 
     def add(self, batch: Batch, offset: int) -> None:
         """Add the entries of a record at ``offset``."""

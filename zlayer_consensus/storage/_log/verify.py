@@ -57,7 +57,8 @@ def _check_link(segment: Segment, index: LogIndex, tail: Tail, following: Segmen
 
 def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
     """Check that a segment's seal agrees with its records."""
-    at, salt = segment.end, segment.header.salt
+    at = segment.end
+    salt = segment.header.salt
     try:
         seal, size = read_seal(files, segment.path, at, salt, segment.chain)
     except (BadRecord, BadSegment) as error:

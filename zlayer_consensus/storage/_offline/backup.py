@@ -149,11 +149,14 @@ def encode_backup(
 
     :param chunks: returns its chunks. It is called twice, because the header has their digests.
     """
-    parts, part, size = [], hashlib.sha256(), 0
+    parts = []
+    part = hashlib.sha256()
+    size = 0
     for data in map(frame, chunks()):
         if size + len(data) > PART_BYTES:
             parts.append((size, part.digest()))
-            part, size = hashlib.sha256(), 0
+            part = hashlib.sha256()
+            size = 0
         part.update(data)
         size += len(data)
     head = encode_backup_head(BackupHeader(cluster_id, "", Manifest(point, (*parts, (size, part.digest())))))
@@ -231,7 +234,8 @@ class BackupFile:
         :param advance: called with the number of bytes of the snapshot that were read since the last call.
         :raises BackupDamage: if the file is damaged or incomplete.
         """
-        whole, entries = hashlib.sha256(self._head), hashlib.sha256()
+        whole = hashlib.sha256(self._head)
+        entries = hashlib.sha256()
         for part in range(len(self.header.parts)):
             for data in self._verify_part(part):
                 whole.update(data)
@@ -271,7 +275,8 @@ class BackupFile:
 
     def _verify_part(self, part: int) -> Iterator[bytes]:
         size, digest = self.header.parts[part]
-        sha, frames = hashlib.sha256(), FrameReader(size)
+        sha = hashlib.sha256()
+        frames = FrameReader(size)
         try:
             for data in self._read(size):
                 sha.update(data)
@@ -286,7 +291,8 @@ class BackupFile:
             raise BackupDamage(f"part {part} of the snapshot is damaged")
 
     def _advance_to(self, entry: Entry) -> None:
-        last, membership = self.end.last, self.end.membership
+        last = self.end.last
+        membership = self.end.membership
         if entry.index != last.index + 1 or not last.term <= entry.term <= MAX_TERM:
             raise BackupDamage(f"entry {entry.id} does not follow {last}")
         self.has_commands |= entry.kind in (EntryKind.COMMAND, EntryKind.TIMER)
@@ -341,7 +347,8 @@ class BackupFile:
             raise BackupDamage("the checksum of the entries does not match")
 
     def _read_entries(self) -> Iterator[Entry]:
-        directory, after = self.header.directory, self.header.snapshot.last.index
+        directory = self.header.directory
+        after = self.header.snapshot.last.index
         for index in range(after + 1, directory.last_index + 1) if directory else ():
             [length] = _LENGTH.unpack(b"".join(self._read(_LENGTH.size)))
             raw = b"".join(self._read(length))

@@ -218,7 +218,8 @@ class DirectoryBackup:
 
     def _contents(self, cluster_name: str) -> Iterator[bytes]:
         identity = self.identity
-        cluster_id, node_id = identity.cluster_id or UNKNOWN_CLUSTER, identity.node_id or None
+        cluster_id = identity.cluster_id or UNKNOWN_CLUSTER
+        node_id = identity.node_id or None
         header = BackupHeader(cluster_id, cluster_name, self._manifest, node_id, self._summary())
         yield encode_backup_head(header)
         if self._snapshot is not None:
@@ -226,7 +227,8 @@ class DirectoryBackup:
                 for offset in range(0, size, BLOCK_BYTES):
                     yield self._files.read(f"{self._snapshot.path}/{part}", offset, BLOCK_BYTES)
         # Index and term identify an entry, so it does not matter which record has it.
-        index, last = self._first.index + 1, self._log.last.index
+        index = self._first.index + 1
+        last = self._log.last.index
         for entry in self._written_entries():
             if entry.index == index <= last and entry.term == self._log.term_of(index):
                 yield encode_backup_entry(entry)
@@ -235,7 +237,8 @@ class DirectoryBackup:
             raise StorageFailed("read", self._directory, f"entry {index} could not be read a second time")
 
     def _summary(self) -> DirectorySummary:
-        log, last = self._log, self._log.last.index
+        log = self._log
+        last = self._log.last.index
         # A path need not be valid UTF-8.
         damage = tuple(str(each).encode(errors="backslashreplace").decode() for each in self._damage[:_MAX_DAMAGE])
         found_index = max(last, log.found_index, log.found_commit_index) if damage else last

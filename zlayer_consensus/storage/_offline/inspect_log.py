@@ -131,7 +131,8 @@ def _segment_file(path: str, parsed: tuple[int, int], size: int, head: bytes) ->
 def _with_seal(files: IFileSystem, segment: SegmentFile, following: SegmentFile | None) -> SegmentFile:
     if segment.header is None or following is None or following.header is None or following.seq != segment.seq + 1:
         return segment
-    at, salt = following.header.previous_end, segment.header.salt
+    at = following.header.previous_end
+    salt = segment.header.salt
     try:
         seal, _ = read_seal(files, segment.path, at, salt, following.header.chain)
     except (BadRecord, BadSegment):
@@ -174,7 +175,8 @@ def scan_records(
     :param again: called with the offset of a damaged section. If it returns true, the file is read again from there.
         Use it for a segment that is still being written.
     """
-    size, salt = segment.size, segment.salt
+    size = segment.size
+    salt = segment.salt
     window = Window(files, path, size, _CHUNK_BYTES)
     chain = segment.chain if start == SEGMENT_HEADER else None
     at = start

@@ -45,7 +45,8 @@ class SnapshotReserve:
         :param keep: free space to leave. If a write would leave less, :meth:`give` shrinks the reserve.
         :raises StorageFailed: if the disk fails. The store remains usable.
         """
-        self._wanted, self._keep = size, keep
+        self._wanted = size
+        self._keep = keep
         if size > self.size:
             free = self._free()
             gained = free - self._left if self.size else free // 2
@@ -77,7 +78,8 @@ class SnapshotReserve:
         return self._files.free(posixpath.dirname(self._path))
 
     def _resize(self, size: int) -> None:
-        files, path = self._files, self._path
+        files = self._files
+        path = self._path
         exists = files.exists(path)
         if size < self.size and not exists:
             self.size = 0  # another program has deleted the file

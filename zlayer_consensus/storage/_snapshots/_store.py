@@ -177,7 +177,8 @@ class SnapshotStore:
         """Finish pending operations, delete unpublished snapshots, and close the machine. Idempotent."""
         if self._state == "closed":
             return succeed(None)
-        opened, self._state = self._state != "new", "closed"
+        opened = self._state != "new"
+        self._state = "closed"
         return uncancelled(self._close(opened))
 
     async def _close(self, opened: bool) -> None:

@@ -122,7 +122,9 @@ class Writer(_Unpublished):
         self._frames.append(frame(chunk))
         self._size += len(chunk)
         if self._size >= self._buffer_bytes:
-            frames, self._frames, self._size = self._frames, [], 0
+            frames = self._frames
+            self._frames = []
+            self._size = 0
             await self._run(self._parts.append, frames)
 
     def _check_usable(self) -> None:
@@ -145,7 +147,8 @@ class Writer(_Unpublished):
     async def _publish_all(self) -> Manifest:
         self._check_usable()
         self._state = "published"
-        frames, self._frames = self._frames, []
+        frames = self._frames
+        self._frames = []
 
         def durable() -> Deferred[Manifest]:
             return Deferred.fromCoroutine(self._run(self._publish_parts, frames))
@@ -210,7 +213,8 @@ class Reader:
     def close(self) -> None:
         """See :meth:`ISnapshotReader.close`."""
         if self._closed is not None:
-            closed, self._closed = self._closed, None
+            closed = self._closed
+            self._closed = None
             self._chunks.clear()
             closed()
 
@@ -256,7 +260,8 @@ class Receiver(_Unpublished):
         try:
             await self._executor.run(self._parts.write, part, offset, data)
         except StorageError:
-            self.failed, self._state = True, "failed"
+            self.failed = True
+            self._state = "failed"
             raise
         except ValueError:
             self.position = (part, 0)
@@ -283,7 +288,8 @@ class Receiver(_Unpublished):
         try:
             manifest = await self._publish(installed.point, durable)
         except Exception:
-            self.failed, self._state = True, "failed"
+            self.failed = True
+            self._state = "failed"
             raise
         self._end()
         return manifest

@@ -116,7 +116,8 @@ class SnapshotDirectory:
 
         :raises StorageCorrupt: if the manifest is damaged, or a part is missing or has the wrong size.
         """
-        directory, last = self.path_of(position), position.index
+        directory = self.path_of(position)
+        last = position.index
         path = posixpath.join(directory, _MANIFEST)
         if not self.files.exists(path):
             raise corrupt(path, 0, "the manifest is missing", last)
@@ -217,7 +218,8 @@ class PartsWriter(_Unfinished):
             if size and size + len(each) > self._directory.part_bytes:
                 self._write(b"".join(pending))
                 self._end_part()
-                pending, size = [], 0
+                pending = []
+                size = 0
             pending.append(each)
             size += len(each)
         self._write(b"".join(pending))
@@ -261,7 +263,8 @@ class PartsReceiver(_Unfinished):
 
         :raises ValueError: if the completed part does not match the manifest. It has to be sent again.
         """
-        files, block = self._directory.files, self._directory.block_bytes
+        files = self._directory.files
+        block = self._directory.block_bytes
         self._begin()
         path = posixpath.join(self._tmp, str(part))
         if self._file is None:

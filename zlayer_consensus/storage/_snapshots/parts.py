@@ -37,7 +37,8 @@ def verify_part(files: IFileSystem, path: str, manifest: Manifest, part: int, bl
 
     :raises StorageCorrupt: if the part does not match the manifest.
     """
-    (size, digest), last = manifest.parts[part], manifest.point.last.index
+    (size, digest) = manifest.parts[part]
+    last = manifest.point.last.index
     check_size(files, path, size, last)
     sha = hashlib.sha256()
     frames = FrameReader(size)
@@ -91,7 +92,8 @@ class PartsReader:
         while self._part < len(self._manifest.parts):
             size, _ = self._manifest.parts[self._part]
             if self._frames is None:
-                self._frames, self._offset = FrameReader(size), 0
+                self._frames = FrameReader(size)
+                self._offset = 0
             block = self.read(self._part, self._offset, self._block_bytes)
             self._offset += len(block)
             try:
@@ -101,7 +103,8 @@ class PartsReader:
                 last = self._manifest.point.last.index
                 raise corrupt(path, self._frames.offset, str(error), last) from error
             if self._offset == size:
-                self._part, self._frames = self._part + 1, None
+                self._part = self._part + 1
+                self._frames = None
             if chunks:
                 return chunks
         return []
