@@ -25,12 +25,13 @@ campaigns. A leader keeps a ``Progress`` for each peer, in one of three states::
     snapshot          --- the transfer ends or fails -->  probe
 
 ``docs/internals/raft.rst`` lists the differences from the paper, and ``tests/raft/transcripts`` has examples.
+Throughout this package, ``s`` is the member's ``State``, and ``p`` is the ``Progress`` of one peer.
 
 - ``_core``, ``_effects``, ``_state``: the inputs, the outputs, and the state between them.
 - ``_election``, ``_failover``, ``_follower``: campaigning and following.
 - ``_leader``, ``_replication``, ``_thrifty_replication``, ``_progress``: leading.
 - ``_reads``, ``_reconfiguration``, ``_elapsed``: read indexes, changes of membership, and the cluster time.
-- ``_membership``, ``_quorum``, ``_non_members``, ``_run_id``: who counts.
+- ``_membership``, ``_quorum``, ``_non_members``, ``_run_id``: members, majorities, and the identity of a node.
 - ``_log``, ``_messages``, ``_types``, ``_config``: the data, and the settings.
 """
 

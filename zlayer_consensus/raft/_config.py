@@ -175,7 +175,10 @@ class ConsensusConfig:
 
     @cached_property
     def inflight_forwards(self) -> int:
-        """Number of batches that are forwarded without a pause. With short round trips, few large ones are cheaper."""
+        """Number of batches of proposals that a follower may forward without waiting for a reply.
+
+        If round trips are short, it is cheaper to wait, and to send fewer and larger batches.
+        """
         return self.effective_inflight_appends if self.wan else 1
 
     @cached_property

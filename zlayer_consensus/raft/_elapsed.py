@@ -25,7 +25,9 @@ def advance_time(s: State, leader: LeaderState) -> int:
     leader.counted_at = s.now
     if s.commit_index == s.log.last.index:
         leader.committed_at = s.now
+
     is_confirmed = s.now - min(leader.confirmed_at, leader.committed_at) <= limit
-    if is_confirmed and not leader.full_members and not s.time_is_held:
+    clients_can_write = is_confirmed and not leader.full_members
+    if clients_can_write and not s.time_is_held:
         leader.counted += step
     return min(leader.first_elapsed_ms + int(leader.counted * 1000), MAX_ELAPSED_MS)

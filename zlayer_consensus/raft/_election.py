@@ -16,8 +16,8 @@ from ._types import MAX_TERM, Role
 
 def may_campaign(s: State) -> bool:
     """Return whether this member may start an election now."""
-    able = s.is_voter and not s.stalled and not s.stopped
-    return able and s.term < MAX_TERM and s.role is not Role.LEADER
+    could_lead = s.is_voter and not s.stalled and not s.stopped
+    return could_lead and s.term < MAX_TERM and s.role is not Role.LEADER
 
 
 def awaits_leader(s: State) -> bool:
@@ -31,7 +31,9 @@ def campaign(s: State, *, transfer: bool = False) -> None:
         return
     s.become_follower(s.term, None)
     s.campaign.number += 1
-    if s.config.enable_prevote and not transfer and s.membership.all_voters != {s.node_id}:
+
+    needs_pre_vote = s.config.enable_prevote and not transfer and s.membership.all_voters != {s.node_id}
+    if needs_pre_vote:
         s.role = Role.PRE_CANDIDATE
         s.campaign.granted.add(s.node_id)
         _ask(s, s.membership.all_voters)
@@ -47,7 +49,8 @@ def _become_candidate(s: State, transfer: bool) -> None:
     s.role = Role.CANDIDATE
     s.campaign.number += 1
     s.campaign.transfer = transfer
-    number, term = s.campaign.number, s.term
+    number = s.campaign.number
+    term = s.term
 
     def persisted() -> None:
         if s.role is Role.CANDIDATE and (s.campaign.number, s.term) == (number, term):
@@ -75,6 +78,7 @@ def ask_again(s: State) -> None:
 
 
 def _count(s: State) -> None:
+    """Count the votes so far. Go on to the next role with a majority, and give up if none is possible any more."""
     if has_quorum(s.membership, s.campaign.granted):
         if s.role is Role.PRE_CANDIDATE:
             _become_candidate(s, transfer=False)
@@ -86,34 +90,38 @@ def _count(s: State) -> None:
 
 def on_vote_request(s: State, token: Token, sender: int, message: VoteRequest) -> None:
     """Grant or refuse a vote. A granted vote is sent once it is durable (H-01)."""
-    asked = message.transfer and is_member(s, sender)  # the transfer flag of a non-member is ignored
-    sticky = not asked and _hears_leader(s)
-    fit = message.last >= s.log.last
+    is_transfer = message.transfer and is_member(s, sender)  # the transfer flag of a non-member is ignored
+    sticks_to_leader = not is_transfer and _hears_leader(s)
+    is_up_to_date = message.last >= s.log.last
+
     if message.pre_vote:
-        granted = message.term > s.term and not sticky and fit
-        granted = on_pre_vote_request(s, sender, message, granted)
+        grantable = message.term > s.term and not sticks_to_leader and is_up_to_date
+        granted = on_pre_vote_request(s, sender, message, grantable)
         s.reply(token, VoteReply(s.term, message.campaign, True, granted))
         return
-    if message.term > s.term and not sticky:
+
+    if message.term > s.term and not sticks_to_leader:
         deadline = s.election_deadline
-        led = s.role is Role.LEADER
+        was_leader = s.role is Role.LEADER
         s.become_follower(message.term, None, "newer_term", sender)
-        if not led:
+        if not was_leader:
             # Only a granted vote resets the election timer (§5.2). Otherwise a member with a fast clock and an old log
             # could keep the others from ever campaigning.
             s.election_deadline = deadline
+
     granted = (
         message.term == s.term
-        and not sticky
+        and not sticks_to_leader
         and s.role in (Role.FOLLOWER, Role.LEARNER, Role.PRE_CANDIDATE)
         and s.voted_for in (0, sender)
-        and fit
+        and is_up_to_date
     )
     if granted:
         if s.role is Role.PRE_CANDIDATE:
             s.become_follower(s.term, None)
         s.set_term(s.term, sender)
         s.election_deadline = s.now + s.random_timeout()
+
     reply = VoteReply(s.term, message.campaign, False, granted)
     s.when_vote_persisted(lambda: s.reply(token, reply))
 
@@ -127,17 +135,22 @@ def _hears_leader(s: State) -> bool:
 
 def on_vote_reply(s: State, peer: int, request: VoteRequest, reply: VoteReply) -> None:
     """Count a vote, if it belongs to the running campaign (J-03, J-07)."""
-    running = s.role is (Role.PRE_CANDIDATE if request.pre_vote else Role.CANDIDATE)
-    echoed = (reply.campaign, reply.pre_vote) == (request.campaign, request.pre_vote)
-    if not running or not echoed or request.campaign != s.campaign.number:
+    expected_role = Role.PRE_CANDIDATE if request.pre_vote else Role.CANDIDATE
+    is_running = s.role is expected_role and request.campaign == s.campaign.number
+    matches_request = (reply.campaign, reply.pre_vote) == (request.campaign, request.pre_vote)
+    if not is_running or not matches_request:
         return
     if not request.pre_vote and reply.term != s.term:
         return  # a reply to this election must carry its term
     if request.pre_vote and not reply.granted and repeat_pre_vote(s, peer):
         return
-    (s.campaign.granted if reply.granted else s.campaign.refused).add(peer)
-    _count(s)
-    if not reply.granted:
+
+    if reply.granted:
+        s.campaign.granted.add(peer)
+        _count(s)
+    else:
+        s.campaign.refused.add(peer)
+        _count(s)
         on_vote_refused(s)
 
 
@@ -152,5 +165,7 @@ def on_timeout_now(s: State, token: Token, sender: int, message: TimeoutNowReque
     """Start an election immediately, if the current leader asks for it (H-94)."""
     reply = TimeoutNowReply(s.term)
     s.when_vote_persisted(lambda: s.reply(token, reply))
-    if message.term == s.term and s.leader_id == sender and s.role is Role.FOLLOWER:
+
+    is_from_leader = message.term == s.term and s.leader_id == sender
+    if is_from_leader and s.role is Role.FOLLOWER:
         campaign(s, transfer=True)

@@ -17,10 +17,11 @@ from ._types import LeaderContact, Role
 _STEPS_PER_TIMEOUT = 50
 """A step is this fraction of the shortest election timeout (30 ms by default), so slow networks get longer steps."""
 _REPEATS = 4
+"""How often a refused pre-vote is sent to the same voter again during a failover."""
 
 
 def leader_contact(s: State) -> LeaderContact | None:
-    """Return what this member has heard from its leader so far; None if fast failover does not apply to it."""
+    """Return what this member has heard from its leader so far, or None if fast failover does not apply to it."""
     if s.role is not Role.FOLLOWER or s.leader_id is None or not s.config.enable_prevote:
         return None
     return LeaderContact(s.term, s.leader_id, s.leader_messages)
@@ -48,8 +49,10 @@ def on_vote_refused(s: State) -> None:
 
 def _schedule_pre_vote(s: State, failover: Failover, steps: float) -> None:
     """Start a pre-vote after ``steps``, plus one step for each remaining voter with a lower id."""
-    rank = sum(voter < s.node_id for voter in s.membership.all_voters - {failover.leader_id})
-    s.election_deadline = min(s.election_deadline, s.now + (rank + steps) * _step(s))
+    remaining = s.membership.all_voters - {failover.leader_id}
+    ahead = [voter for voter in remaining if voter < s.node_id]
+    delay = (len(ahead) + steps) * _step(s)
+    s.election_deadline = min(s.election_deadline, s.now + delay)
 
 
 def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: bool) -> bool:
@@ -59,32 +62,48 @@ def on_pre_vote_request(s: State, sender: int, message: VoteRequest, grantable: 
     """
     if _running(s) is None:
         return grantable
-    # A sender that has refused this member's pre-vote, or has not received it, is not about to grant it.
-    crossed = s.role is Role.PRE_CANDIDATE and sender not in s.campaign.refused | s.campaign.unasked
+
+    # Two requests have crossed if this member's own request for a pre-vote is on its way to the sender, or was granted.
+    # A sender that has refused that request, or has not received it, is not about to grant it.
+    have_crossed = s.role is Role.PRE_CANDIDATE and sender not in s.campaign.refused | s.campaign.unasked
     if not grantable:
-        if message.last < s.log.last and not crossed and s.role is not Role.CANDIDATE:
-            s.election_deadline = s.now  # the sender may be unable to win
+        is_campaigning = have_crossed or s.role is Role.CANDIDATE
+        if message.last < s.log.last and not is_campaigning:
+            s.election_deadline = s.now  # the sender's log is older, so it may be unable to win
         return False
-    if crossed and message.last == s.log.last and s.node_id < sender:
-        return False  # the sender will grant ours
+
+    wins_tie = message.last == s.log.last and s.node_id < sender
+    if have_crossed and wins_tie:
+        return False  # by the same rule, the sender will grant this member's pre-vote
+
     s.failover = None
     s.become_follower(s.term, None)
     return True
 
 
 def repeat_pre_vote(s: State, peer: int) -> bool:
-    """Schedule a refused pre-vote again, since the peer may not have noticed the failure yet; return whether it was."""
+    """Schedule a refused pre-vote again, since the peer may not have noticed the failure of the leader yet.
+
+    :return: whether it was scheduled.
+    """
     failover = _running(s)
-    if failover is None or (count := failover.repeats[peer]) >= _REPEATS:
+    if failover is None:
         return False
+    repeats = failover.repeats[peer]
+    if repeats >= _REPEATS:
+        return False
+
     failover.repeats[peer] += 1
-    s.campaign.ask_again(peer, s.now + _step(s) * 2**count)
+    s.campaign.ask_again(peer, s.now + _step(s) * 2**repeats)
     return True
 
 
 def _running(s: State) -> Failover | None:
+    """Return the failover that is in progress, or None."""
     failover = s.failover
-    return failover if failover and failover.term == s.term and s.now < failover.deadline else None
+    if failover is None or failover.term != s.term or s.now >= failover.deadline:
+        return None
+    return failover
 
 
 def _step(s: State) -> float:

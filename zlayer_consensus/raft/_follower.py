@@ -26,6 +26,7 @@ def check_append(message: AppendRequest) -> None:
         raise InvalidMessage(f"append: {prev} cannot precede entries of term {message.term}")
     if prev.index + len(entries) > MAX_INDEX:
         raise InvalidMessage("append: an index is out of range")
+
     term, index = prev
     for entry in entries:
         at, entry_term, kind, _ = entry
@@ -49,10 +50,13 @@ def check_append(message: AppendRequest) -> None:
 def _follow(s: State, sender: int, term: int) -> None:
     """Accept ``sender`` as the leader of ``term``, which is the current one or newer."""
     if term > s.term or s.leader_id != sender:
-        if term == s.term and s.leader_id is not None and (s.role is Role.LEADER or is_member(s, s.leader_id)):
-            raise s.broken(f"nodes {s.leader_id} and {sender} both lead in term {term}")  # H-05
+        if term == s.term and s.leader_id is not None:
+            # The term has another leader already. Only the claim of a non-member can have been false.
+            if s.role is Role.LEADER or is_member(s, s.leader_id):
+                raise s.broken(f"nodes {s.leader_id} and {sender} both lead in term {term}")  # H-05
         s.become_follower(term, sender, "newer_term", sender)
         note_leader(s, sender)
+
     s.leader_contact = s.now
     s.leader_messages += 1
     s.failover = None
@@ -68,8 +72,17 @@ def on_heartbeat(s: State, token: Token, sender: int, message: HeartbeatRequest)
             s.distrusted = message.distrusted
 
     def reply() -> None:
-        log = s.log.durable, s.commit_index, s.full
-        s.reply(token, HeartbeatReply(s.term, message.round, *log, s.offered_levels, s.writing, s.schema_id))
+        status = HeartbeatReply(
+            term=s.term,
+            round=message.round,
+            last_index=s.log.durable,
+            commit=s.commit_index,
+            full=s.full,
+            levels=s.offered_levels,
+            writing=s.writing,
+            schema_id=s.schema_id,
+        )
+        s.reply(token, status)
 
     s.when_vote_persisted(reply)
 
@@ -80,19 +93,23 @@ def on_append(s: State, token: Token, sender: int, message: AppendRequest) -> No
         s.when_vote_persisted(lambda: s.reply(token, s.append_reply(message, success=False, conflict=s.log.last)))
         return
     _follow(s, sender, message.term)
+
     inbox = s.inbox
     stream = (message.term, message.stream)
     if stream > inbox.stream:
         release_held(s)
         inbox.stream = stream
         inbox.next_seq = 0
-    early = stream == inbox.stream and message.seq > inbox.next_seq
-    if early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.effective_inflight_appends:
+
+    is_early = stream == inbox.stream and message.seq > inbox.next_seq
+    if is_early and message.seq not in inbox.held and len(inbox.held) < 2 * s.config.effective_inflight_appends:
         inbox.held[message.seq] = (token, message)
         inbox.deadline = min(inbox.deadline, s.now + s.config.heartbeat_interval)
         return
+
     _take(s, token, message)
     if stream == inbox.stream:
+        # Continue with the appends that were waiting for this one.
         inbox.next_seq = max(inbox.next_seq, message.seq + 1)
         while inbox.next_seq in inbox.held:
             token, message = inbox.held.pop(inbox.next_seq)
@@ -115,6 +132,7 @@ def release_held(s: State) -> None:
 
 
 def _take(s: State, token: Token, message: AppendRequest) -> None:
+    """Process one append whose turn has come: store its entries or refuse them, and reply."""
     if not _matches(s, message):
         hint = s.log.conflict_hint(message.prev.index, message.prev.term)
         if hint.index < s.commit_index:
@@ -122,10 +140,12 @@ def _take(s: State, token: Token, message: AppendRequest) -> None:
         reply = s.append_reply(message, success=False, conflict=hint)
         s.when_vote_persisted(lambda: s.reply(token, reply))
         return
+
     if s.full and not message.reserve and _has_new_entries(s, message):
         refusal = s.append_reply(message, success=False, full=True)
         s.when_vote_persisted(lambda: s.reply(token, refusal))
         return
+
     _merge(s, message.entries)
     match = message.prev.index + len(message.entries)
     s.verified = max(s.verified, match)
@@ -145,33 +165,37 @@ def _matches(s: State, message: AppendRequest) -> bool:
 
 def _has_new_entries(s: State, message: AppendRequest) -> bool:
     """Return whether an append has entries that the log lacks."""
-    entries = message.entries
-    return bool(entries) and s.log.term_at(entries[-1].index) != entries[-1].term and entries[-1].index > s.commit_index
+    if not message.entries:
+        return False
+    last = message.entries[-1]
+    return s.log.term_at(last.index) != last.term and last.index > s.commit_index
 
 
 def _merge(s: State, entries: Sequence[Entry]) -> None:
     """Append new entries. Remove existing ones only if they conflict (H-22)."""
     if not entries or entries[-1].index < s.log.purged.index:
         return
-    new = 0
-    if entries[0].index <= s.log.last.index:
-        for new, entry in enumerate(entries):  # noqa: B007 - the position is used after the loop
-            term = s.log.term_at(entry.index)
-            if term == entry.term or entry.index <= s.log.purged.index:
-                continue
-            if term is not None:
-                s.truncate(entry.index - 1)
-            break
-        else:
-            return
-    s.append(entries[new:])
+    if entries[0].index > s.log.last.index:
+        s.append(entries)
+        return
+
+    # Skip the entries that the log has already, and append from the first other one on.
+    for position, entry in enumerate(entries):
+        term = s.log.term_at(entry.index)
+        if term == entry.term or entry.index <= s.log.purged.index:
+            continue
+        if term is not None:
+            s.truncate(entry.index - 1)
+        s.append(entries[position:])
+        return
 
 
 def follow_commit(s: State, leader_commit: int) -> None:
     """Advance the commit index as far as the log is known to equal the leader's (H-24, S-23)."""
     index = min(leader_commit, s.verified)
     if index > s.commit_index:
-        s.commit_index = s.out.commit_index = index
+        s.commit_index = index
+        s.out.commit_index = index
         if s.unsettled:
             check_committed_membership(s)
 
@@ -179,8 +203,8 @@ def follow_commit(s: State, leader_commit: int) -> None:
 def on_reported_commit(s: State, sender: int, term: int, index: int) -> None:
     """Follow the commit index in a reply to forwarded proposals, now or when the entries arrive.
 
-    Only the current leader counts. ``verified`` says nothing about the log of another one, and a leader that this
-    member accepts later must have every entry that it has committed.
+    Only a reply from the current leader counts, because ``verified`` says nothing about the log of any other leader.
+    And a leader that this member accepts later must have every entry that this member has committed.
     """
     if (sender, term) == (s.leader_id, s.term):
         s.reported_commit = max(s.reported_commit, index)
@@ -192,15 +216,19 @@ def snapshot_offered(s: State, sender: int, term: int, point_index: int, point_t
     if term < s.term:
         return "stale"
     _follow(s, sender, term)
+
     known = s.log.term_at(point_index)
     if point_index <= s.commit_index and known not in (None, point_term):
         raise s.broken(f"the leader's snapshot ends at {point_term}-{point_index}, committed is term {known}")  # J-86
     if known == point_term and point_index > s.commit_index:
         s.verified = max(s.verified, point_index)
         follow_commit(s, point_index)  # the log has all its entries; keep the later ones (H-62)
-    if point_index <= s.commit_index:
-        return "covered" if point_index <= s.log.durable else "busy"
-    return "accept"
+
+    if point_index > s.commit_index:
+        return "accept"
+    if point_index > s.log.durable:
+        return "busy"
+    return "covered"
 
 
 def will_install(s: State, point: SnapshotPoint) -> bool:
@@ -215,6 +243,7 @@ def install(s: State, point: SnapshotPoint) -> None:
             s.verified = max(s.verified, point.last.index)
             follow_commit(s, point.last.index)
         return
+
     s.reset_log(point)
     s.snapshot = point
     s.commit_index = point.last.index

@@ -51,8 +51,12 @@ def become_leader(s: State) -> None:
     s.settle_transfer()
     sync_peers(s)
     send_round(s, s.leader)
-    is_first = s.initial_state and s.log.last == _BOOTSTRAP
-    append_local(s, [NewEntry(s.initial_state, EntryKind.INITIAL) if is_first else NewEntry(b"", EntryKind.NOOP)], 0)
+
+    if s.initial_state and s.log.last == _BOOTSTRAP:
+        first_entry = NewEntry(s.initial_state, EntryKind.INITIAL)
+    else:
+        first_entry = NewEntry(b"", EntryKind.NOOP)
+    append_local(s, [first_entry], 0)
 
 
 def tick_leader(s: State, leader: LeaderState) -> None:
@@ -61,14 +65,18 @@ def tick_leader(s: State, leader: LeaderState) -> None:
     if leader.transfer is not None:
         _reconfiguration.tick_transfer(s, leader, leader.transfer)
     _end_bursts(s, leader)
+
     if s.now >= leader.commit_notice_due:
         leader.commit_notice_due = math.inf
         for peer, p in leader.peers.items():
             if p.commit_sent < min(p.match_index, s.commit_index):
                 send_heartbeat(s, leader, peer, p)
+
     if s.now < leader.heartbeat_due:
         return
     leader.heartbeat_due = s.now + s.config.heartbeat_interval
+
+    # There are three reasons to step down: no majority responds, the disk has stalled, or appends do not get through.
     live = live_peers(s, leader) | {s.node_id}
     if not has_quorum(s.membership, live) and not _sole_voter(s):
         s.become_follower(s.term, None, "no_quorum")
@@ -82,6 +90,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
         s.no_campaign_until = s.now + limit
         s.become_follower(s.term, None, "no_progress")
         return
+
     _reconfiguration.drop_departed(s, leader)
     send_round(s, leader)
     _reads.assign(s, leader)
@@ -94,10 +103,12 @@ def _cannot_replicate(s: State, leader: LeaderState, since: float) -> bool:
     """Return whether nothing has committed after ``since``, although a majority of other voters could store entries.
 
     Heartbeats are small and have their own connections, so they may get through when appends do not. A voter that is
-    full, busy or still receiving does not count towards that majority, but is no reason to wait if there is one.
+    full, busy or still receiving does not count towards that majority. If the remaining voters are a majority, the
+    leader does not wait for such a voter.
     """
     if leader.committed_at >= since:
         return False
+
     needed = max(s.commit_index + 1, leader.first_index)
     lacking = {peer: p for peer, p in leader.peers.items() if p.match_index < needed}
     busy = {peer for peer, p in lacking.items() if p.progressed_at >= since or p.reading}
@@ -126,10 +137,12 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
     p = leader.peers.get(peer) if leader else None
     if leader is None or p is None or request.term != s.term:
         return
+
     was_full = p.full
     p.heartbeat_answered(s.now, request, reply)
     if reply.term != s.term:
         return
+
     if p.full is not was_full:
         check_space(s, leader)
     if reply.round == request.round:
@@ -143,7 +156,8 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
 
 def _check_log_regression(s: State, peer: int, p: Progress, reply: HeartbeatReply) -> None:
     """Check whether the peer's durable log lacks entries that it acknowledged before this heartbeat was sent."""
-    if reply.round > p.match_round and reply.last_index < p.match_index and not p.alarmed:
+    has_lost_entries = reply.round > p.match_round and reply.last_index < p.match_index
+    if has_lost_entries and not p.alarmed:
         _distrust(s, peer, p, reply.last_index)
 
 
@@ -160,36 +174,46 @@ def on_append_reply(s: State, peer: int, request: AppendRequest, reply: AppendRe
     p = leader.peers.get(peer) if leader else None
     if leader is None or p is None or request.term != s.term or reply.term != s.term:
         return
+
     p.replied(s.now)
-    current = request.stream == p.stream and reply.seq == request.seq
-    if current:
+    is_current = request.stream == p.stream and reply.seq == request.seq
+    if is_current:
         p.append_answered(request.seq)
+
     if reply.success and reply.match > request.prev.index + len(request.entries):
         # The peer acknowledges entries that it was never sent, so its replies cannot be trusted.
         _distrust(s, peer, p, reply.last_index)
     elif reply.full:
         p.disk_full()
         check_space(s, leader)
-        if current and p.state is not ProgressState.SNAPSHOT:
+        if is_current and p.state is not ProgressState.SNAPSHOT:
             p.become_probe(request.prev.index + 1)  # it has all entries before these
     elif reply.success:
         p.matched(s.now, reply.match, leader.round)
         if p.pinned and reply.match >= s.commit_index:
             p.unpin()
-        if current and p.state is ProgressState.PROBE:
+        if is_current and p.state is ProgressState.PROBE:
             p.become_replicate()
         if reply.match > s.commit_index:
             advance_commit(s)
-    elif current and p.state is not ProgressState.SNAPSHOT:
-        upper = min(reply.conflict.index, request.prev.index - 1)
-        # Purged entries cannot be compared, so a peer that is further back needs a snapshot.
-        common = upper if upper < s.log.purged.index else s.log.conflict_hint(upper, reply.conflict.term).index
-        # If the peer lacks entries that it acknowledged, wait for the next heartbeat reply, which shows its log (H-29).
-        p.become_probe(common + 1, paused=request.prev.index <= p.match_index)
+    elif is_current and p.state is not ProgressState.SNAPSHOT:
+        _probe_earlier(s, p, request, reply)
+
     if s.leader is leader:  # otherwise the entry just committed has removed this member, and it has stepped down
         replicate(s, peer, p)
         if leader.transfer is not None:
             _reconfiguration.tick_transfer(s, leader, leader.transfer)
+
+
+def _probe_earlier(s: State, p: Progress, request: AppendRequest, reply: AppendReply) -> None:
+    """Handle an append that did not match the peer's log: probe at the last position at which the logs may agree."""
+    common = min(reply.conflict.index, request.prev.index - 1)
+    # Purged entries cannot be compared, so a peer that is further back needs a snapshot.
+    if common >= s.log.purged.index:
+        common = s.log.conflict_hint(common, reply.conflict.term).index
+
+    # If the peer lacks entries that it acknowledged, wait for the next heartbeat reply, which shows its log (H-29).
+    p.become_probe(common + 1, paused=request.prev.index <= p.match_index)
 
 
 def _distrust(s: State, peer: int, p: Progress, last_index: int) -> None:
@@ -214,8 +238,10 @@ def on_log_read(s: State, request: LogRead, entries: Sequence[Entry] | None) -> 
     if p is None or (request.term, request.stream) != (s.term, p.stream) or not p.reading:
         return
     p.read_ended()
+
     prev = s.log.id_at(request.first - 1)
-    if entries and prev is not None and p.next_index == request.first and not p.paused:
+    is_still_wanted = p.next_index == request.first and not p.paused
+    if entries and prev is not None and is_still_wanted:
         last = request.first + len(entries) - 1
         if (entries[0].index, entries[-1].index) != (request.first, last) or s.log.term_at(last) != entries[-1].term:
             raise s.broken(f"the store's entries {request.first} to {last} are not those in the log")
@@ -234,10 +260,12 @@ def on_snapshot_sent(s: State, request: SendSnapshot, last: LogId | None) -> Non
         return
     if p.state is not ProgressState.SNAPSHOT:
         return
+
     if last is None:
         p.unpin()
         p.become_probe(p.next_index, paused=True)  # the log may have the missing entries after all
         return
+
     if last.index > s.commit_index or s.log.term_at(last.index) not in (None, last.term):
         raise s.broken(f"node {request.peer} installed a snapshot at {last} that is not in the log")
     p.replied(s.now)
@@ -251,14 +279,19 @@ def advance_commit(s: State) -> None:
     leader = s.leader
     if leader is None or s.commit_index == s.log.last.index:
         return
+
     match = {peer: p.match_index for peer, p in leader.peers.items() if not p.alarmed}
     match[s.node_id] = s.log.durable
     index = agreed_index(s.membership, match)
     if index <= s.commit_index or s.log.term_at(index) != s.term:
         return
-    s.commit_index = s.out.commit_index = index
+
+    s.commit_index = index
+    s.out.commit_index = index
     leader.committed_at = s.now
-    leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4  # the next append most likely comes first
+    # The peers most likely learn the new commit index from the next append. If none follows, a heartbeat carries it.
+    leader.commit_notice_due = s.now + s.config.heartbeat_interval / 4
+
     if index == s.log.last.index:
         unneeded = [peer for peer, reached in match.items() if reached < index]
         leader.commit_burst.extend(s.now, unneeded, s.now - leader.appended_at)

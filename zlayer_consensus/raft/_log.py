@@ -32,16 +32,25 @@ class LogView:
         self.purged = start.purged
         self.last = start.last
         self.durable = start.last.index
+
+        # For each run of entries with one term: its first index, and the term.
         self._run_firsts = [first for first, _ in start.terms]
         self._run_terms = [term for _, term in start.terms]
+
         self._tail = list(start.tail)
         self._tail_first = self._tail[0].index if self._tail else self.last.index + 1
         self._tail_bytes = _cost(self._tail)
         self._cache_bytes = cache_bytes
+
         self._appended_bytes = sum(len(entry.raw) for entry in self._tail)
         self._marks: list[tuple[int, int]] = []
-        base = start.snapshot
-        self._configs: list[tuple[int, Membership]] = [(base.last.index, base.membership)] if base else [(0, _EMPTY)]
+        """``(index, appended bytes up to it)``, about every ``_MARK_BYTES``, for :meth:`bytes_after`."""
+
+        self._configs: list[tuple[int, Membership]]
+        if start.snapshot is None:
+            self._configs = [(0, _EMPTY)]
+        else:
+            self._configs = [(start.snapshot.last.index, start.snapshot.membership)]
         for entry in start.configs:
             if entry.index > self._configs[0][0]:
                 self._configs.append((entry.index, Membership.decode(entry.payload)))
@@ -58,7 +67,9 @@ class LogView:
 
     def first_of(self, term: int) -> int | None:
         """Return the index of the first entry of the newest term, if that is ``term``."""
-        return self._run_firsts[-1] if self._run_terms and self._run_terms[-1] == term else None
+        if self._run_terms and self._run_terms[-1] == term:
+            return self._run_firsts[-1]
+        return None
 
     def id_at(self, index: int) -> LogId | None:
         """Return the position at ``index``, None if its term is not known."""
@@ -82,16 +93,24 @@ class LogView:
         start = first - self._tail_first
         if first == last:
             return [self._tail[start]]
-        most = min(max_entries, max_bytes // ENTRY_OVERHEAD + 1)  # the tail may hold many times as many
-        chosen = self._tail[start : min(start + most, last - self._tail_first + 1)]
+
+        # No more than this many entries can fit. The tail may be much longer, so it is not measured as a whole.
+        max_count = min(max_entries, max_bytes // ENTRY_OVERHEAD + 1)
+        end = min(start + max_count, last - self._tail_first + 1)
+        chosen = self._tail[start:end]
+
         sizes = list(accumulate([len(entry.raw) for entry in chosen]))
-        del chosen[max(1, bisect_right(sizes, max_bytes)) :]
+        fitting = bisect_right(sizes, max_bytes)
+        del chosen[max(1, fitting) :]
         return chosen
 
     def bytes_after(self, index: int) -> int:
         """Return roughly how many bytes of entries after ``index`` were appended since this member started."""
         at = bisect_right(self._marks, (index, self._appended_bytes))
-        return self._appended_bytes - (self._marks[at - 1][1] if at else 0)
+        if at == 0:
+            return self._appended_bytes
+        _, bytes_before = self._marks[at - 1]
+        return self._appended_bytes - bytes_before
 
     # -- configurations
 
@@ -123,7 +142,7 @@ class LogView:
         """Append contiguous entries after ``last``; return whether a configuration is among them."""
         index = self.last.index
         size = 0
-        configs = len(self._configs)
+        configs_before = len(self._configs)
         term = self.last.term if self._run_firsts else -1
         for entry in entries:
             at, entry_term, kind, raw = entry
@@ -139,15 +158,18 @@ class LogView:
             if kind == _CONFIG:
                 self._configs.append((at, Membership.decode(entry.payload)))
             size += len(raw)
+
         self._tail.extend(entries)
         self.last = LogId(term, index)
         self._tail_bytes += size + _ENTRY_COST * len(entries)
         self._appended_bytes += size
         if not self._marks or self._appended_bytes - self._marks[-1][1] > _MARK_BYTES:
             self._marks.append((index, self._appended_bytes))
-        if self._tail_bytes > self._cache_bytes + (self._cache_bytes >> 2):
+
+        # The tail may exceed its limit by a quarter, so that it is not trimmed at every append.
+        if self._tail_bytes > self._cache_bytes + self._cache_bytes // 4:
             self._trim()
-        return len(self._configs) > configs
+        return len(self._configs) > configs_before
 
     def set_durable(self, upto: LogId, limit: int) -> None:
         """Record that the log is durable up to a position, but at most up to ``limit`` (J-24).
@@ -156,38 +178,48 @@ class LogView:
         write that resets the log to it may still be in progress.
         """
         index = min(upto.index, limit)
-        known = index < max(upto.index, self.purged.index) or self.term_at(index) == upto.term
-        if index > self.durable and known:
+        is_in_this_log = index < max(upto.index, self.purged.index) or self.term_at(index) == upto.term
+        if index > self.durable and is_in_this_log:
             self.durable = index
 
     def truncate(self, after: int) -> None:
         """Remove the entries after ``after``, from the back, configurations included (H-41, J-63)."""
         if after >= self.last.index:
             return
+
         while self._run_firsts and self._run_firsts[-1] > after:
             self._run_firsts.pop()
             self._run_terms.pop()
         while len(self._configs) > 1 and self._configs[-1][0] > after:
             self._configs.pop()
+
         keep = max(0, after + 1 - self._tail_first)
         self._tail_bytes -= _cost(self._tail[keep:])
         del self._tail[keep:]
         self._tail_first = min(self._tail_first, after + 1)
         while self._marks and self._marks[-1][0] > after:
             self._marks.pop()
-        self.last = LogId(self._run_terms[-1] if self._run_terms else self.purged.term, after)
+
+        last_term = self._run_terms[-1] if self._run_terms else self.purged.term
+        self.last = LogId(last_term, after)
         self.durable = min(self.durable, after)
 
     def purge(self, upto: LogId) -> None:
         """Drop the entries up to a position that a snapshot covers."""
         if upto.index <= self.purged.index:
             return
+
         run = bisect_right(self._run_firsts, upto.index) - 1
-        del self._run_firsts[:run], self._run_terms[:run]
+        del self._run_firsts[:run]
+        del self._run_terms[:run]
         if self._run_firsts:
+            # The oldest run now starts after the purged entries. It is dropped if that leaves it empty.
             self._run_firsts[0] = upto.index + 1
-            if (len(self._run_firsts) > 1 and self._run_firsts[1] == upto.index + 1) or upto.index == self.last.index:
-                del self._run_firsts[0], self._run_terms[0]
+            next_run_follows = len(self._run_firsts) > 1 and self._run_firsts[1] == upto.index + 1
+            if next_run_follows or upto.index == self.last.index:
+                del self._run_firsts[0]
+                del self._run_terms[0]
+
         drop = min(len(self._tail), max(0, upto.index + 1 - self._tail_first))
         self._tail_bytes -= _cost(self._tail[:drop])
         del self._tail[:drop]
@@ -197,7 +229,8 @@ class LogView:
 
     def reset(self, to: LogId, membership: Membership) -> None:
         """Drop everything: the log now starts after ``to``, where an installed snapshot ends."""
-        self.purged = self.last = to
+        self.purged = to
+        self.last = to
         self.durable = min(self.durable, to.index)
         self._run_firsts = []
         self._run_terms = []
@@ -208,6 +241,7 @@ class LogView:
         self._configs = [(to.index, membership)]
 
     def _trim(self) -> None:
+        """Drop the oldest entries from memory until the tail fits the cache. Entries that are not durable stay."""
         drop = 0
         excess = self._tail_bytes - self._cache_bytes
         for entry in islice(self._tail, max(0, self.durable - self._tail_first + 1)):

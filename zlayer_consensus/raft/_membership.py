@@ -173,7 +173,9 @@ class Membership:
     @property
     def all_voters(self) -> frozenset[int]:
         """The incoming and the outgoing voters."""
-        return self.voters | self.outgoing if self.outgoing else self.voters
+        if self.outgoing:
+            return self.voters | self.outgoing
+        return self.voters
 
     @property
     def learners(self) -> frozenset[int]:
@@ -228,10 +230,13 @@ class Membership:
 
     def _without_name(self, name: str) -> dict[int, Member]:
         """Return the members, after renaming the one that has this name, if any, since a successor takes it over."""
-        return {
-            old.node_id: dataclasses.replace(old, name=f"{name}~{old.node_id}") if old.name == name else old
-            for old in self.members.values()
-        }
+        members = {}
+        for member in self.members.values():
+            if member.name == name:
+                members[member.node_id] = dataclasses.replace(member, name=f"{name}~{member.node_id}")
+            else:
+                members[member.node_id] = member
+        return members
 
     def _without_learner(self, node_id: int) -> Membership:
         self._check_known({node_id})
@@ -239,7 +244,7 @@ class Membership:
             raise MembershipRefused("invalid", f"node {node_id} is a voter; change the voters first")
         return dataclasses.replace(
             self,
-            members={k: v for k, v in self.members.items() if k != node_id},
+            members={other_id: member for other_id, member in self.members.items() if other_id != node_id},
             auto_promote=self.auto_promote - {node_id},
             tombstones=self.tombstones | {node_id},
         )
@@ -249,11 +254,14 @@ class Membership:
         old = self.members[change.node_id]
         others = dict(self.members)
         del others[old.node_id]  # its name and its addresses are the successor's from now on
-        promoted = old.node_id in self.voters | self.auto_promote
-        added = dataclasses.replace(self, members=others, auto_promote=self.auto_promote - {old.node_id})
-        after = added._with_learner(AddLearner(change.successor, promoted))
+        without_old = dataclasses.replace(self, members=others, auto_promote=self.auto_promote - {old.node_id})
+
+        needs_vote = old.node_id in self.voters | self.auto_promote
+        after = without_old._with_learner(AddLearner(change.successor, needs_vote))
         if old.node_id not in self.voters:
             return dataclasses.replace(after, tombstones=self.tombstones | {old.node_id})
+
+        # A voter leaves through a joint configuration, in which it is still a member, under another name.
         if self.voters == {old.node_id}:
             raise MembershipRefused("empty", f"node {old.node_id} is the only voter")
         former = dataclasses.replace(old, name=f"{old.name}~{old.node_id}")
@@ -275,6 +283,8 @@ class Membership:
             planned=change.planned and (old.planned or change.peer_address != old.peer_address),
         )
         _check_member(new)
+
+        # A member that is listed at the new address gets the old one.
         others = {
             other.node_id: _moved(other, old.peer_address)
             for other in self.members.values()
@@ -288,7 +298,11 @@ class Membership:
         self._check_known(change.voters)
         if change.voters == self.voters:
             raise MembershipRefused("invalid", "these are the voters already")
-        retain = self.voters - change.voters if change.retain else frozenset[int]()
+
+        if change.retain:
+            retain = self.voters - change.voters
+        else:
+            retain = frozenset()
         return dataclasses.replace(
             self,
             voters=change.voters,
@@ -307,7 +321,7 @@ class Membership:
             self,
             outgoing=frozenset(),
             retain=frozenset(),
-            members={k: v for k, v in self.members.items() if k not in gone},
+            members={node_id: member for node_id, member in self.members.items() if node_id not in gone},
             tombstones=self.tombstones | gone,
         )
 
@@ -335,8 +349,16 @@ class Membership:
             "voters": sorted(self.voters),
             "outgoing": sorted(self.outgoing),
             "members": [
-                [m.node_id, m.incarnation, m.peer_address, m.client_address, m.name, m.former_address, m.planned]
-                for _, m in sorted(self.members.items())
+                [
+                    member.node_id,
+                    member.incarnation,
+                    member.peer_address,
+                    member.client_address,
+                    member.name,
+                    member.former_address,
+                    member.planned,
+                ]
+                for _, member in sorted(self.members.items())
             ],
             "auto_promote": sorted(self.auto_promote),
             "retain": sorted(self.retain),
@@ -376,18 +398,29 @@ class Membership:
                 raise ValueError(f"two members are called {member.name}")
             taken.add(member.name)
             members[member.node_id] = member
-        if not (found.voters | found.outgoing | found.auto_promote | found.retain) <= set(members):
+
+        listed = found.voters | found.outgoing | found.auto_promote | found.retain
+        if not listed.issubset(members):
             raise ValueError("a voter or learner is not among the members")
         if found.tombstones & set(members):
             raise ValueError("a member is tombstoned")
-        return cls(**structs.asdict(found) | {"members": members})
+
+        fields = structs.asdict(found)
+        fields["members"] = members
+        return cls(**fields)
 
 
 def _moved(member: Member, address: str) -> Member:
     """Return a member with a new peer address, and its old one as ``former_address``."""
-    # The member was never at a planned address.
-    was_at, before = (member.former_address, "") if member.planned else (member.peer_address, member.former_address)
-    former = before if was_at == address else was_at
+    if member.planned:
+        # The member was never at its planned address, so that one is not remembered.
+        last_address = member.former_address
+        address_before = ""
+    else:
+        last_address = member.peer_address
+        address_before = member.former_address
+
+    former = address_before if last_address == address else last_address
     return dataclasses.replace(member, peer_address=address, former_address=former, planned=False)
 
 
@@ -400,9 +433,12 @@ def _check_member(member: Member) -> None:
     name: object = member.name
     if not isinstance(name, str) or not MEMBER_NAME.fullmatch(name):
         raise MembershipRefused("invalid", f"node {member.node_id}: the name {name_rule(name)}")
-    for name in ("peer_address", "client_address", "former_address"):
-        address = getattr(member, name)
-        if not isinstance(address, str) or len(address) > 255 or (name == "peer_address" and not address):
-            raise MembershipRefused("invalid", f"node {member.node_id}: {name} must be text of at most 255 characters")
+
+    for key in ("peer_address", "client_address", "former_address"):
+        address = getattr(member, key)
+        is_short_text = isinstance(address, str) and len(address) <= 255
+        if not is_short_text or (key == "peer_address" and not address):
+            raise MembershipRefused("invalid", f"node {member.node_id}: {key} must be text of at most 255 characters")
+
     if type(member.planned) is not bool:
         raise MembershipRefused("invalid", f"node {member.node_id}: planned must be true or false")

@@ -49,7 +49,9 @@ def check_claim(s: State, sender: int, term: int, index: int = 0, index_term: in
         return
     if s.membership.members:
         _check_term_jump(s, sender, term)
-    if term == s.term and (s.role is Role.LEADER or s.leader_id not in (None, sender)):
+
+    has_other_leader = s.role is Role.LEADER or s.leader_id not in (None, sender)
+    if term == s.term and has_other_leader:
         raise InvalidMessage(
             f"node {sender} is not a member, and claims to lead term {term}, as node {s.leader_id} does"
         )
@@ -62,8 +64,7 @@ def _check_term_jump(s: State, sender: int, term: int) -> None:
 
 
 def _check_committed(s: State, sender: int, index: int, term: int) -> None:
-    known = s.log.term_at(index) if index <= s.commit_index else None
-    if known not in (None, term):
+    if index <= s.commit_index and s.log.term_at(index) not in (None, term):
         raise InvalidMessage(f"node {sender} is not a member, and contradicts the committed entry {index}")
 
 
@@ -76,6 +77,7 @@ def note_leader(s: State, leader_id: int) -> None:
     claim = s.non_member_claim
     if (claim.term, claim.node_id) == (s.term, leader_id):
         return
+
     if not is_member(s, leader_id):
         last_index = s.log.last.index if s.log.last.term == s.term else 0
         s.non_member_claim = NonMemberClaim(s.term, leader_id, last_index, s.elapsed_ms)

@@ -58,7 +58,7 @@ class Progress:
     reading: bool = False
     """Whether entries for the peer are being read from the store."""
     paused: bool = False
-    """Whether an append got no reply. Nothing more is appended until the peer replies to any message (J-33)."""
+    """Whether an append got no reply. No more appends are sent until the peer replies to any message (J-33)."""
     owes_append: bool = False
     """Whether to send an append even without entries, because the peer's commit index lags behind."""
     missed: bool = False
@@ -76,9 +76,12 @@ class Progress:
     """The newest heartbeat round when ``match_index`` last grew. Only later rounds can reveal a lost log (H-29)."""
     commit_sent: int = 0
     departs_at: float = math.inf
-    """Once the peer's removal is committed: when it is dropped at the latest."""
+    """The latest time at which the leader forgets this peer. It is set when the peer's removal is committed."""
     pinned: int = 0
-    """From the start of a snapshot's transfer until the peer has caught up: the index of the snapshot; otherwise 0."""
+    """The index of the snapshot that the peer is sent, after which the leader keeps its log for the peer.
+
+    It is set when the transfer starts, and is 0 again once the peer has caught up.
+    """
     alarmed: bool = False
     """Whether the peer lost acknowledged entries, which excludes it from quorums."""
     full: bool = False
@@ -98,7 +101,8 @@ class Progress:
         self.inflight.clear()
         self.inflight_bytes = 0
         self.reading = False
-        self.paused |= paused
+        if paused:
+            self.paused = True
 
     def become_replicate(self) -> None:
         """Send entries without waiting for replies, since a probe has matched."""
@@ -145,8 +149,12 @@ class Progress:
 
     def append_lost(self, size: int) -> None:
         """Probe again once the peer responds, with at most half of the ``size`` bytes that got no reply."""
-        # A probe is repeated at the same position, since a new leader does not know the match index yet.
-        self.become_probe(self.next_index if self.state is ProgressState.PROBE else self.match_index + 1, paused=True)
+        if self.state is ProgressState.PROBE:
+            # A probe is repeated at the same position, since a new leader does not know the match index yet.
+            self.become_probe(self.next_index, paused=True)
+        else:
+            self.become_probe(self.match_index + 1, paused=True)
+
         self.missed = True
         if size:
             self.batch_bytes = max(1, size // 2)
@@ -164,8 +172,10 @@ class Progress:
         """Record that a part of an append or a snapshot has arrived; see :meth:`RaftCore.progressed`."""
         if arrived is not None:
             index, size = arrived
-            behind_others = self.state is ProgressState.REPLICATE and index > self.match_index
-            if behind_others or (index == self.arrived[0] and size <= self.arrived[1]):
+            known_index, known_size = self.arrived
+            follows_other_appends = self.state is ProgressState.REPLICATE and index > self.match_index
+            was_confirmed_before = index == known_index and size <= known_size
+            if follows_other_appends or was_confirmed_before:
                 return
             self.arrived = arrived
         self.progressed_at = now
@@ -216,6 +226,7 @@ class Progress:
         self.heartbeats = max(0, self.heartbeats - 1)
         if reply.term != request.term:
             return
+
         self.replied(now)
         self.levels = reply.levels
         self.schema_id = reply.schema_id
@@ -305,11 +316,13 @@ class LeaderState:
     """Seconds of cluster time in this term."""
     peers: dict[int, Progress] = field(default_factory=dict)
     departing: dict[int, LogId] = field(default_factory=dict)
+    """The removed peers that have yet to learn of their removal, with the position of the entry that removes each."""
     full_members: tuple[int, ...] = ()
     """The voters whose full disks keep the leader from accepting ordinary entries; empty if it accepts them."""
     ready: bool = False
     round: int = 0
     commit_notice_due: float = math.inf
+    """When to send a heartbeat to the peers that have not been sent the newest commit index."""
     appended_at: float = 0.0
     """When the last entry was appended."""
     commit_burst: Burst = field(default_factory=Burst)
@@ -320,8 +333,8 @@ class LeaderState:
     """Reads whose heartbeat round is in progress, oldest first."""
     change: PendingChange | None = None
     transfer: Transfer | None = None
-    rise_waits_since: int | None = None
-    """While raising the feature levels waits for a comparison of states: the last index when the wait started."""
+    comparison_needed_after: int | None = None
+    """While the feature levels wait for a comparison of the members' states: the last index when the wait started."""
     hand_over_at: float = 0.0
     """When a leader with a full disk may next try to transfer its leadership."""
     confirmed: int = 0

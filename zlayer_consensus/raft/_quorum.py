@@ -16,14 +16,17 @@ def majority(count: int) -> int:
 
 
 def _halves(membership: Membership) -> tuple[frozenset[int], ...]:
-    return (membership.voters, membership.outgoing) if membership.outgoing else (membership.voters,)
+    """Return the sets of voters that each need a majority: two in a joint configuration, and otherwise one."""
+    if membership.outgoing:
+        return (membership.voters, membership.outgoing)
+    return (membership.voters,)
 
 
 def has_quorum(membership: Membership, ids: Collection[int]) -> bool:
     """Return whether ``ids`` include a majority of each set of voters; false if there are no voters."""
-    return bool(membership.voters) and all(
-        len(half.intersection(ids)) >= majority(len(half)) for half in _halves(membership)
-    )
+    if not membership.voters:
+        return False
+    return all(len(half.intersection(ids)) >= majority(len(half)) for half in _halves(membership))
 
 
 def is_lost(membership: Membership, refused: Collection[int]) -> bool:
@@ -38,8 +41,9 @@ def agreed_index(membership: Membership, match: Mapping[int, int]) -> int:
     """
     if not membership.voters:
         return 0
-    lowest = None
+
+    agreed = []
     for half in _halves(membership):
-        reached = sorted([match.get(voter, 0) for voter in half])[-majority(len(half))]
-        lowest = reached if lowest is None else min(lowest, reached)
-    return lowest or 0
+        highest_first = sorted([match.get(voter, 0) for voter in half], reverse=True)
+        agreed.append(highest_first[majority(len(half)) - 1])
+    return min(agreed)

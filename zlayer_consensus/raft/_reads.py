@@ -19,6 +19,7 @@ from ._replication import replicate, send_round
 from ._state import State
 
 _OPEN_ROUNDS = 2
+"""While this many heartbeat rounds are in progress for reads, further reads wait, and share the next one."""
 
 
 def read(s: State, token: Token, lazy: bool) -> None:
@@ -61,11 +62,14 @@ def confirm(s: State, leader: LeaderState) -> None:
     acknowledged = {peer: p.round_acked for peer, p in leader.peers.items() if not p.alarmed}
     acknowledged[s.node_id] = leader.round
     confirmed = agreed_index(s.membership, acknowledged)
-    if leader.confirmed < confirmed == leader.round:
-        leader.round_burst.extend(s.now, [peer for peer, reached in acknowledged.items() if reached < confirmed])
+
     if confirmed > leader.confirmed:
+        if confirmed == leader.round:
+            unneeded = [peer for peer, reached in acknowledged.items() if reached < confirmed]
+            leader.round_burst.extend(s.now, unneeded)
         leader.confirmed = confirmed
         leader.confirmed_at = s.now
+
     while leader.open_reads and leader.open_reads[0].number <= confirmed:
         done = leader.open_reads.popleft()
         s.out.reads += tuple([ReadReady(each.token, done.index) for each in done.reads if each.remote_context is None])
@@ -78,10 +82,13 @@ def confirm(s: State, leader: LeaderState) -> None:
 def on_read_index(s: State, token: Token, sender: int, message: ReadIndexRequest) -> None:
     """Handle a follower's request for a read index (H-75)."""
     leader = s.leader
-    if leader is not None and not message.lazy and (p := leader.peers.get(sender)) is not None:
+    if leader is not None and not message.lazy and sender in leader.peers:
+        # A client of the follower waits for the entries up to the read index, so they are no longer held back.
+        p = leader.peers[sender]
         p.served_client(s.now)
         if sender in leader.commit_burst.spared:
             replicate(s, sender, p)
+
     if leader is None or message.term > s.term:
         s.reply(token, ReadIndexReply(s.term, message.context, 0))
     elif leader.ready and _acknowledges(leader, sender, message) and has_quorum(s.membership, {s.node_id, sender}):
@@ -97,7 +104,10 @@ def _acknowledges(leader: LeaderState, sender: int, message: ReadIndexRequest) -
 
 
 def _ask(s: State) -> None:
-    if s.reads.awaited not in s.reads.asked and s.reads.waiting and s.leader_id is not None:
+    """Ask the leader for a read index for the waiting reads, unless the previous request still awaits its reply."""
+    if s.reads.awaited in s.reads.asked:
+        return
+    if s.reads.waiting and s.leader_id is not None:
         tokens = s.reads.waiting
         s.reads.waiting = []
         s.reads.awaited = _send(s, s.leader_id, tokens, lazy=False)

@@ -13,7 +13,7 @@ from ..errors import MembershipRefused, TransferFailed, TransferInProgress
 from ._effects import Done, Refused, Token
 from ._membership import ChangeVoters, Membership, MembershipChange, ReplaceMember
 from ._messages import TimeoutNowRequest
-from ._progress import LeaderState, PendingChange, Progress, ProgressState, Transfer
+from ._progress import LeaderState, PendingChange, ProgressState, Transfer
 from ._quorum import majority
 from ._replication import append_local, is_live, live_peers, send_heartbeat, send_round
 from ._state import State
@@ -32,11 +32,13 @@ def change_membership(s: State, token: Token, change: MembershipChange, time_ms:
     if leader.transfer is not None:
         s.out.refused += (Refused(token, TransferInProgress(leader.transfer.target)),)
         return
+
     try:
         after = _checked(s, leader, change)
     except MembershipRefused as error:
         s.out.refused += (Refused(token, error),)
         return
+
     leader.change = PendingChange(token, s.log.last.index + 1)
     _append_config(s, after, time_ms)
 
@@ -46,25 +48,40 @@ def _append_config(s: State, membership: Membership, time_ms: int = 0) -> int:
 
 
 def _checked(s: State, leader: LeaderState, change: MembershipChange) -> Membership:
+    """Return the configuration after a change.
+
+    :raises MembershipRefused: if the change is invalid, or cannot be made safely now.
+    """
     if not leader.ready:
         raise MembershipRefused("not_ready", "the leader has not committed an entry of its own term yet")
     if s.membership.joint or s.log.membership_index > s.commit_index:
         raise MembershipRefused("in_progress", "the last membership change is not committed yet")
+
     after = s.membership.after(change)
     if isinstance(change, ChangeVoters):
-        for node_id in sorted(change.voters - s.membership.voters):
-            if not _caught_up(s, leader, node_id):
-                detail = f"node {node_id} lacks too much of the log, has a full disk, or does not respond"
-                raise MembershipRefused("not_caught_up", detail)
-        answering = {peer for peer in live_peers(s, leader) if not leader.peers[peer].missed}
-        live = (answering | {s.node_id}) & change.voters
-        if not change.force and len(live) < majority(len(change.voters)):
-            raise MembershipRefused(
-                "quorum_at_risk", f"only {len(live)} of the {len(change.voters)} new voters are reachable"
-            )
+        _check_new_voters(s, leader, change)
     elif isinstance(change, ReplaceMember):
         _check_lost(s, leader, change.node_id)
     return after
+
+
+def _check_new_voters(s: State, leader: LeaderState, change: ChangeVoters) -> None:
+    """Refuse to give a vote to a member that has not caught up, or to choose voters of which too few are reachable."""
+    for node_id in sorted(change.voters - s.membership.voters):
+        if not _caught_up(s, leader, node_id):
+            detail = f"node {node_id} lacks too much of the log, has a full disk, or does not respond"
+            raise MembershipRefused("not_caught_up", detail)
+
+    live = _reachable(s, leader) & change.voters
+    if not change.force and len(live) < majority(len(change.voters)):
+        detail = f"only {len(live)} of the {len(change.voters)} new voters are reachable"
+        raise MembershipRefused("quorum_at_risk", detail)
+
+
+def _reachable(s: State, leader: LeaderState) -> set[int]:
+    """Return this member, and the live peers that have replied to the last message."""
+    responding = {peer for peer in live_peers(s, leader) if not leader.peers[peer].missed}
+    return responding | {s.node_id}
 
 
 def _check_lost(s: State, leader: LeaderState, node_id: int) -> None:
@@ -72,13 +89,15 @@ def _check_lost(s: State, leader: LeaderState, node_id: int) -> None:
     p = leader.peers.get(node_id)
     if p is None or s.now - p.last_ack <= s.config.election_timeout_max:
         raise MembershipRefused("invalid", f"node {node_id} ran with its data a moment ago; try again soon")
+
     since = s.now - _PROMOTION_TIMEOUTS * s.config.election_timeout_max
-    coming = [each for each in s.membership.auto_promote - {node_id} if leader.peers[each].last_ack >= since]
-    if coming:
-        waiting = ", ".join(map(str, sorted(coming)))
+    future_voters = [each for each in s.membership.auto_promote - {node_id} if leader.peers[each].last_ack >= since]
+    if future_voters:
+        waiting = ", ".join(map(str, sorted(future_voters)))
         raise MembershipRefused("in_progress", f"node {waiting} is still being made a voter")
+
     voters = s.membership.voters
-    live = ({peer for peer in live_peers(s, leader) if not leader.peers[peer].missed} | {s.node_id}) & voters
+    live = _reachable(s, leader) & voters
     if node_id in voters and len(live) < majority(len(voters)):
         detail = f"without node {node_id}, only {len(live)} of the {len(voters)} voters are reachable"
         raise MembershipRefused("quorum_at_risk", detail)
@@ -114,13 +133,13 @@ def raise_levels(s: State, leader: LeaderState) -> None:
 
     The driver may hold the levels until the members' states have been compared; see ``RaftCore.states_agree``.
     """
-    waiting = leader.rise_waits_since
-    leader.rise_waits_since = None
+    needed_after = leader.comparison_needed_after
+    leader.comparison_needed_after = None
     settled = leader.ready and leader.transfer is None and s.log.membership_index <= s.commit_index
     if not settled or s.membership.joint or s.offered_levels == s.membership.levels:
         return
-    now = s.membership.levels
-    schema = s.membership.schema
+
+    current = s.membership.levels
     toolkit, version = s.offered_levels
     for node_id in s.membership.members.keys() - {s.node_id}:
         p = leader.peers[node_id]
@@ -128,52 +147,59 @@ def raise_levels(s: State, leader: LeaderState) -> None:
             return
         toolkit = min(toolkit, p.levels.toolkit)
         if (p.levels.application, p.schema_id) != (s.levels.application, s.schema_id):
-            version = now.application
-    if version > now.application:
-        schema = s.schema
-    levels = FeatureLevels(max(now.toolkit, toolkit), max(now.application, version))
-    if levels == now:
+            version = current.application
+
+    levels = FeatureLevels(max(current.toolkit, toolkit), max(current.application, version))
+    if levels == current:
         return
-    since = s.log.last.index if waiting is None else waiting
-    if s.states_agree_at > since:
+    schema = s.schema if version > current.application else s.membership.schema
+
+    if needed_after is None:
+        needed_after = s.log.last.index
+    if s.states_agree_at > needed_after:
         _append_config(s, replace(s.membership, levels=levels, schema=schema))
     else:
-        leader.rise_waits_since = since
+        leader.comparison_needed_after = needed_after
 
 
 def holding_back(s: State, leader: LeaderState) -> tuple[int, ...]:
     """Return the members that keep the cluster's feature levels below this leader's."""
     if s.levels == s.membership.levels:
         return ()
-    offers = {id_: (p.levels, p.schema_id) for id_, p in leader.peers.items() if id_ in s.membership.members}
+
+    offers = {peer: (p.levels, p.schema_id) for peer, p in leader.peers.items() if peer in s.membership.members}
     offers[s.node_id] = s.offered_levels, s.schema_id
 
     def agrees(levels: FeatureLevels | None, schema_id: bytes) -> bool:
         if levels is None or levels.toolkit < s.levels.toolkit:
             return False
-        return s.levels.application == s.membership.levels.application or (
-            levels.application == s.levels.application and schema_id == s.schema_id
-        )
+        if s.levels.application == s.membership.levels.application:
+            return True  # only the toolkit level is to rise
+        return levels.application == s.levels.application and schema_id == s.schema_id
 
-    return tuple(sorted(id_ for id_, offer in offers.items() if not agrees(*offer)))
+    return tuple(sorted(node_id for node_id, offer in offers.items() if not agrees(*offer)))
 
 
 def on_commit(s: State, leader: LeaderState) -> None:
     """Handle an advanced commit index: leave a joint configuration, finish a change, notify removed peers."""
     if s.log.membership_index > s.commit_index:
         return
+
     if s.membership.joint:
         index = _append_config(s, s.membership.left_joint())
         if leader.change is not None:
             leader.change.index = index
         return
+
     if leader.change is not None and leader.change.index <= s.commit_index:
         s.out.done += (Done(leader.change.token, s.log.id_at(leader.change.index)),)
         leader.change = None
+
     for peer, position in leader.departing.items():
         p = leader.peers[peer]
         if p.match_index >= position.index and p.commit_sent < position.index:
             send_heartbeat(s, leader, peer, p)
+
     if not s.is_voter:
         _resign(s, leader)
 
@@ -181,28 +207,32 @@ def on_commit(s: State, leader: LeaderState) -> None:
 def _resign(s: State, leader: LeaderState) -> None:
     """Step down, since this leader is no longer a voter, and ask another voter to campaign (H-42)."""
     send_round(s, leader)
-    targets = [
-        (p.match_index, _rank(s, peer), -peer)  # the log comes first, because nobody would complete it
-        for peer, p in leader.peers.items()
-        if peer in s.membership.voters and is_live(s, p)
-    ]
+
+    def preference(peer: int) -> tuple[int, int, int]:
+        # The log counts more than the rank, because this member will not send the target any entries that it lacks.
+        return (leader.peers[peer].match_index, _rank(s, peer), -peer)
+
+    targets = [peer for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
     if targets:
-        s.send(-max(targets)[2], TimeoutNowRequest(s.term))
+        s.send(max(targets, key=preference), TimeoutNowRequest(s.term))
     s.become_follower(s.term, None, "no_voter")
 
 
 def drop_departed(s: State, leader: LeaderState) -> None:
     """Drop removed peers, once they know of their removal, cannot be reached, or have had an election timeout.
 
-    Requests may carry the members' token, so a removed peer must not be able to keep them coming.
+    The time is limited because requests may carry the token with which members authenticate. A removed peer must not
+    be able to make the leader go on sending it.
     """
     for peer, position in list(leader.departing.items()):
         p = leader.peers[peer]
         if position.index > s.commit_index:
             continue
         p.removal_committed(s.now + s.config.election_timeout_min)
-        if p.commit_sent >= position.index or not is_live(s, p) or s.now >= p.departs_at:
-            del leader.peers[peer], leader.departing[peer]
+        was_notified = p.commit_sent >= position.index
+        if was_notified or not is_live(s, p) or s.now >= p.departs_at:
+            del leader.peers[peer]
+            del leader.departing[peer]
 
 
 def check_committed_membership(s: State) -> None:
@@ -210,10 +240,13 @@ def check_committed_membership(s: State) -> None:
 
     :raises VersionTooOld: if the configuration requires a newer version of the software.
     """
-    committed = s.out.committed_membership = s.log.membership_at(s.commit_index)
+    committed = s.log.membership_at(s.commit_index)
+    s.out.committed_membership = committed
     s.levels.check(committed.levels)
+
     if not s.removed and s.node_id in committed.tombstones:
-        s.removed = s.out.removed = True
+        s.removed = True
+        s.out.removed = True
     s.unsettled = s.log.membership_index > s.commit_index
     s.update_role()
 
@@ -224,27 +257,27 @@ def transfer(s: State, token: Token, target: int | None) -> None:
     if leader is None:
         s.refuse([token])
         return
+
     if target is None:
         target = _best_transfer_target(s, leader)
+
     if target == s.node_id:
         s.out.done += (Done(token, target),)
-        return
-    p = leader.peers.get(target) if target else None
-    if target is None or p is None or target not in s.membership.voters:
-        reason = "there is no other voter that responds" if target is None else "it is not a voter"
-        s.out.refused += (Refused(token, TransferFailed(target or 0, reason)),)
+    elif target is None:
+        s.out.refused += (Refused(token, TransferFailed(0, "there is no other voter that responds")),)
+    elif target not in leader.peers or target not in s.membership.voters:
+        s.out.refused += (Refused(token, TransferFailed(target, "it is not a voter")),)
     elif leader.transfer is not None and leader.transfer.target != target:
         s.out.refused += (Refused(token, TransferInProgress(leader.transfer.target)),)
     elif leader.transfer is not None:
         leader.transfer.tokens.append(token)
-    elif not is_live(s, p):
+    elif not is_live(s, leader.peers[target]):
         s.out.refused += (Refused(token, TransferFailed(target, "it does not respond")),)
     elif _rank(s, target) < _rank(s, s.node_id):
-        reason = (
-            "it cannot lead now"
-            if _rank(s, target) == CANNOT_LEAD
-            else "it has an older release, or one that has failed"
-        )
+        if _rank(s, target) == CANNOT_LEAD:
+            reason = "it cannot lead now"
+        else:
+            reason = "it has an older release, or one that has failed"
         s.out.refused += (Refused(token, TransferFailed(target, reason)),)
     else:
         leader.transfer = Transfer(target, s.now + s.config.election_timeout_max, [token])
@@ -252,7 +285,8 @@ def transfer(s: State, token: Token, target: int | None) -> None:
 
 
 def _rank(s: State, node_id: int) -> int:
-    return s.ranks.get(node_id, s.ranks.get(s.node_id, 0))
+    own_rank = s.ranks.get(s.node_id, 0)
+    return s.ranks.get(node_id, own_rank)
 
 
 def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = False) -> int | None:
@@ -261,20 +295,23 @@ def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = 
     Voters with full disks come last. With ``needs_space`` they are excluded, and so are those that cannot lead.
     """
 
-    def key(item: tuple[int, Progress]) -> tuple[bool, bool, int, int, int]:
-        peer, p = item
+    def preference(peer: int) -> tuple[bool, bool, int, int, int]:
+        p = leader.peers[peer]
         has_caught_up = p.match_index + s.config.replication_lag_threshold >= s.log.last.index
         return (not p.full, has_caught_up, _rank(s, peer), p.match_index, -peer)
 
-    live = [(peer, p) for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
-    eligible = [(peer, p) for peer, p in live if not (needs_space and (p.full or s.ranks.get(peer) == CANNOT_LEAD))]
-    return max(eligible, key=key)[0] if eligible else None
+    targets = [peer for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
+    if needs_space:
+        targets = [peer for peer in targets if not leader.peers[peer].full and s.ranks.get(peer) != CANNOT_LEAD]
+    return max(targets, key=preference, default=None)
 
 
 def hand_over_if_full(s: State, leader: LeaderState) -> None:
     """If this leader's disk is full, transfer leadership to a voter whose disk has space (S-10)."""
-    if not s.full or not leader.ready or leader.transfer is not None or s.now < leader.hand_over_at:
+    may_start = leader.ready and leader.transfer is None and s.now >= leader.hand_over_at
+    if not s.full or not may_start:
         return
+
     target = _best_transfer_target(s, leader, needs_space=True)
     if target is not None:
         limit = s.config.election_timeout_max
@@ -298,5 +335,7 @@ def tick_transfer(s: State, leader: LeaderState, running: Transfer) -> None:
 def on_timeout_now_lost(s: State, peer: int, request: TimeoutNowRequest) -> None:
     """Handle a TimeoutNow without a reply: it is sent again while the transfer lasts."""
     leader = s.leader
-    if leader is not None and request.term == s.term and leader.transfer is not None and leader.transfer.target == peer:
+    if leader is None or leader.transfer is None:
+        return
+    if request.term == s.term and leader.transfer.target == peer:
         leader.transfer.sent = False

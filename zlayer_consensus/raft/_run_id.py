@@ -41,11 +41,14 @@ class RunId(NamedTuple):
 
         :meta private:
         """
-        ago = self.count - other.count
-        if ago < 0:
+        runs_ago = self.count - other.count
+        if runs_ago < 0:
             return False
-        known = self.ids[ago * NONCE_BYTES : (ago + 1) * NONCE_BYTES]
-        return not any(known) or known == other.ids[:NONCE_BYTES]
+
+        start = runs_ago * NONCE_BYTES
+        recorded = self.ids[start : start + NONCE_BYTES]
+        is_unknown = not any(recorded)
+        return is_unknown or recorded == other.ids[:NONCE_BYTES]
 
     def __str__(self) -> str:
         """Return count and id, as logs and errors show them."""
