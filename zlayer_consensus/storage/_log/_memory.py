@@ -33,7 +33,8 @@ class MemLogStore:
     """
 
     location = "memory"
-    full = needs_purge = False
+    full = False
+    needs_purge = False
 
     def __init__(self, node_id: int, *, random_bytes: Callable[[int], bytes] = os.urandom) -> None:
         self.identity = Identity(node_id, random_bytes(16))
@@ -54,7 +55,9 @@ class MemLogStore:
         other._entries = self._entries
         other.run_id = self.run_id.next(other.run_id.ids)
         other.known_run_ids = self.known_run_ids
-        self._opened, self._failure = True, StorageFailed("use", "memory", "the store was reopened")
+
+        self._opened = True
+        self._failure = StorageFailed("use", "memory", "the store was reopened")
         return other
 
     def open(self) -> Deferred[RecoveredState]:
@@ -80,8 +83,10 @@ class MemLogStore:
         refusal = self._refusal("adopt")
         if refusal is not None:
             return fail(refusal)
+
+        is_used = self._index.summary != Summary()
         try:
-            self.identity = adopted_identity(self.identity, identity, self._index.summary != Summary(), "memory")
+            self.identity = adopted_identity(self.identity, identity, is_used, "memory")
         except ConsensusError as error:
             return self._fail(error)
         return succeed(None)
@@ -104,8 +109,9 @@ class MemLogStore:
         :raises InvariantBroken: if ``upto`` is not a position in the log.
         """
         done = self._apply(Purge(upto))
-        gone = self._index.purged.index - self._entries[0].index + 1 if self._entries else 0
-        del self._entries[: max(gone, 0)]
+        if self._entries:
+            purged_count = self._index.purged.index - self._entries[0].index + 1
+            del self._entries[: max(purged_count, 0)]
         return done
 
     def read(self, first: int, last: int, max_bytes: int) -> Deferred[list[Entry]]:
@@ -117,12 +123,14 @@ class MemLogStore:
         refusal = self._refusal("read")
         if refusal is not None:
             return fail(refusal)
+
         start = self._index.purged.index + 1
         if first < start:
             return fail(LogCompacted(start))
         end = self._index.last.index
         if first > end or last < first:
             return fail(ValueError(f"entries {first} to {last} are not in the log, which ends at {end}"))
+
         found: list[Entry] = []
         for entry in self._entries[first - start : last - start + 1]:
             max_bytes -= len(entry.raw)
@@ -134,18 +142,22 @@ class MemLogStore:
     def space(self, keep: int) -> Deferred[DiskSpace]:
         """Fires with unlimited space, whatever ``keep`` is."""
         refusal = self._refusal("space")
-        return fail(refusal) if refusal is not None else succeed(DiskSpace(1 << 60))
+        if refusal is not None:
+            return fail(refusal)
+        return succeed(DiskSpace(1 << 60))
 
     def close(self) -> Deferred[None]:
         """End the use of the store. Idempotent."""
         if self._failure is None:
-            self._opened, self._failure = True, StorageFailed("use", "memory", "the store is closed")
+            self._opened = True
+            self._failure = StorageFailed("use", "memory", "the store is closed")
         return succeed(None)
 
     def _apply(self, item: LogWrite | Purge) -> Deferred[None]:
         refusal = self._refusal("write")
         if refusal is not None:
             return fail(refusal)
+
         try:
             for record in pack_writes([item], self._index, _UNBOUNDED):
                 self._index.apply(record.operations, 0)
@@ -153,9 +165,11 @@ class MemLogStore:
                     if isinstance(operation, Reset):
                         self._entries.clear()
                     elif isinstance(operation, Truncate) and self._entries:
-                        del self._entries[max(0, operation.last - self._entries[0].index + 1) :]
+                        kept_count = operation.last - self._entries[0].index + 1
+                        del self._entries[max(0, kept_count) :]
         except ValueError as error:
             return self._fail(InvariantBroken(str(error)))
+
         if isinstance(item, LogWrite):
             self._entries.extend(item.entries)
         return succeed(None)
@@ -171,5 +185,15 @@ class MemLogStore:
 
 
 def _header(identity: Identity) -> SegmentHeader:
-    """Return the header of the single segment that the log's rules need."""
-    return SegmentHeader(b"", identity.node_id, identity.incarnation, 1, 0, 0, 0, 0, *Summary())
+    """Return the header of an imaginary segment. ``LogIndex`` needs one, although this store has no files."""
+    return SegmentHeader(
+        cluster_id=b"",
+        node_id=identity.node_id,
+        incarnation=identity.incarnation,
+        seq=1,
+        size=0,
+        salt=0,
+        chain=0,
+        previous_end=0,
+        **Summary()._asdict(),
+    )

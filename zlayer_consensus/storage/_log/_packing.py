@@ -12,7 +12,8 @@ from .record import Operation, Purge, Reset, SetState, Truncate, encode_batch, e
 class RecordBuilder:
     """Collects the operations of one record.
 
-    ``points``, ``terms`` and ``configs`` limit how much the record can enlarge the seal of its segment.
+    The seal of a segment lists the points of its sparse index, the runs of terms, and the CONFIG entries. ``points``,
+    ``terms`` and ``configs`` are upper bounds for how many of each this record adds, so that room can be left for them.
 
     :param last: the log's last index before this record.
     """
@@ -48,9 +49,11 @@ class RecordBuilder:
         self._batch += entries
 
     def end_batch(self) -> None:
-        """Encode the entries added since the last operation. A batch for each write would cost four times as much.
+        """Encode the entries that were added since the last operation, as one batch.
 
-        :raises ValueError: if they are inconsistent.
+        The entries of consecutive writes share a batch, because a batch for each write would cost four times as much.
+
+        :raises ValueError: if the entries are inconsistent.
         """
         batch, buffers = encode_batch(self._batch)
         self.operations.append(batch)
@@ -74,7 +77,6 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
     entries with a higher term than the hard state.
 
     :param limit: maximum payload of a record in bytes. A single larger entry gets a record of its own.
-
     :raises ValueError: if the entries are inconsistent.
     """
     record = RecordBuilder(index.last.index)
@@ -83,6 +85,7 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
         if isinstance(item, Purge):
             record.add(item)
             continue
+
         entries = item.entries
         state = item.hard_state
         # Each entry has a length field of 4 bytes.
@@ -90,7 +93,9 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
         if record.length and record.length + size > limit:
             yield record.finish()
             record = RecordBuilder(record.last)
-        if size > limit and state is not None:
+
+        needs_several_records = size > limit
+        if needs_several_records and state is not None:
             record.add(SetState(state._replace(commit=commit)))
         if item.reset is not None:
             record.add(Reset(item.reset))
@@ -100,7 +105,8 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
             record.add(Truncate(item.truncate_after))
             record.points += 1
             record.last = min(record.last, item.truncate_after)
-        if size > limit:
+
+        if needs_several_records:
             for chunk, chunk_size in _chunks(entries, limit):
                 if record.entries:
                     yield record.finish()
@@ -108,17 +114,22 @@ def pack_writes(items: Iterable[LogWrite | Purge], index: LogIndex, limit: int) 
                 record.add_entries(chunk, chunk_size)
         elif entries:
             record.add_entries(entries, size)
+
         if state is not None:
             # Only what this record makes durable may count as committed.
             commit = min(state.commit, record.last)
-            record.add(SetState(state if state.commit == commit else state._replace(commit=commit)))
+            if commit != state.commit:
+                state = state._replace(commit=commit)
+            record.add(SetState(state))
+
     if record.length:
         yield record.finish()
 
 
 def _chunks(entries: Sequence[Entry], limit: int) -> Iterator[tuple[Sequence[Entry], int]]:
     """Split entries into runs of at most ``limit`` bytes, with their sizes. A larger entry gets a run of its own."""
-    start = size = 0
+    start = 0
+    size = 0
     for at, entry in enumerate(entries):
         length = len(entry.raw) + 4
         if size and size + length > limit:

@@ -9,15 +9,24 @@ from .segment import Segment, SegmentHeader, encode_header, segment_name
 
 _SPARE_STEP = 512 << 10
 """Bytes to zero and sync at a time. Writes may be waiting meanwhile."""
-_SEGMENT_SHARE, _RESERVE_SHARE = 16, 32
-"""A segment takes at most 1/16 of the file system, and the reserve at most 1/32."""
+_SEGMENT_SHARE = 16
+"""A segment takes at most 1/16 of the file system."""
+_RESERVE_SHARE = 32
+"""The reserve takes at most 1/32 of the file system."""
 _MIN_SIZE_LIMIT = 1 << 20
 """Lower bound for both limits, however small the file system is."""
 _PAGE = 4096
 
 
+def _size_limit(share: int) -> int:
+    """Return the size limit of a file that may take ``share`` bytes of the file system, in whole pages."""
+    return max(_MIN_SIZE_LIMIT, share // _PAGE * _PAGE)
+
+
 class SegmentFiles:
     """Creates the files of new segments.
+
+    The spare is the file of the next segment. It is filled with zeros ahead of time, under a temporary name.
 
     The reserve is a file that becomes a segment when there is no space for a new one. The log can use it without
     allocating space, and no other program can take it. On a full disk, a purged segment becomes the next reserve, so
@@ -40,30 +49,38 @@ class SegmentFiles:
         self.segment_bytes = segment_bytes
         self._reserve_bytes = reserve_bytes
         self._spare: tuple[IFile, int] | None = None
+        """The spare, and how many of its bytes are filled with zeros so far."""
 
     def fit(self, total: int) -> None:
         """Limit segments and reserve to a share of the file system, which has ``total`` bytes."""
-        self.segment_bytes = min(self.segment_bytes, max(_MIN_SIZE_LIMIT, total // _SEGMENT_SHARE // _PAGE * _PAGE))
-        self._reserve_bytes = min(self._reserve_bytes, max(_MIN_SIZE_LIMIT, total // _RESERVE_SHARE // _PAGE * _PAGE))
+        self.segment_bytes = min(self.segment_bytes, _size_limit(total // _SEGMENT_SHARE))
+        self._reserve_bytes = min(self._reserve_bytes, _size_limit(total // _RESERVE_SHARE))
 
-    def create(self, header: SegmentHeader, least: int) -> tuple[Segment, IFile]:
+    def create(self, header: SegmentHeader, min_size: int) -> tuple[Segment, IFile]:
         """Create a segment's file durably: the header, then zeros. On a full disk, the reserve is used.
 
         :param header: the header, with the desired size.
-        :param least: the minimum size.
+        :param min_size: the size that the reserve must have, if it is to be used instead.
         :raises StorageFull: if there is no space, and no reserve of sufficient size.
         """
-        # A snapshot may need the remaining space, whereas only the log can use the reserve.
-        if not (self.full and self._has_reserve_of(least)):
-            try:
-                file, header = self._prepare(header)
-                with closed_on_error(file):
-                    return self._name(self._spare_path(header.seq), header), file
-            except StorageFull:
-                self.full = True
-                if not self._has_reserve_of(least):
-                    raise
+        if self.full and self._has_reserve_of(min_size):
+            # A snapshot may need the remaining space, whereas only the log can use the reserve.
+            return self._create_from_reserve(header)
+
+        try:
+            file, header = self._prepare(header)
+            with closed_on_error(file):
+                return self._rename_to_segment(self._spare_path(header.seq), header), file
+        except StorageFull:
+            self.full = True
+            if not self._has_reserve_of(min_size):
+                raise
+        return self._create_from_reserve(header)
+
+    def _create_from_reserve(self, header: SegmentHeader) -> tuple[Segment, IFile]:
+        """Turn the reserve into a segment, which gets the size of the reserve."""
         self._drop_spare()
+
         fs = self._file_system
         size = fs.size(self._reserve)
         header = header._replace(size=size)
@@ -76,7 +93,7 @@ class SegmentFiles:
                     file.zero(at, len(chunk))
             file.write(0, encode_header(header))
             file.sync()
-            return self._name(self._reserve, header), file
+            return self._rename_to_segment(self._reserve, header), file
 
     def holds_reserve(self) -> bool:
         """Return whether there is a usable reserve. On a full disk it may be a small one."""
@@ -95,6 +112,7 @@ class SegmentFiles:
         return fs.exists(self._reserve) and fs.size(self._reserve) >= size
 
     def _prepare(self, header: SegmentHeader) -> tuple[IFile, SegmentHeader]:
+        """Fill the rest of the spare, and write the header. Return the file, and the header with the actual size."""
         file, filled = self._open_spare(header.seq)
         try:
             if filled < header.size:
@@ -109,7 +127,7 @@ class SegmentFiles:
         self._spare = None
         return file, header
 
-    def _name(self, temporary: str, header: SegmentHeader) -> Segment:
+    def _rename_to_segment(self, temporary: str, header: SegmentHeader) -> Segment:
         path = f"{self._wal}/{segment_name(header.seq, header.last.index + 1)}"
         self._file_system.rename(temporary, path)
         self._file_system.sync_dir(self._wal)
@@ -117,9 +135,12 @@ class SegmentFiles:
 
     def wants_spare(self, active: Segment) -> bool:
         """Return whether to prepare more of the next segment. This starts when the active one is half full."""
-        past_half = active.end * 2 - active.header.size
+        # From then on, the spare has to grow twice as fast as the active segment, to be complete in time.
+        due = active.end * 2 - active.header.size
+        if due <= 0 or self.full:
+            return False
         filled = self._spare[1] if self._spare is not None else 0
-        return past_half > 0 and filled < min(past_half + _SPARE_STEP, self.segment_bytes) and not self.full
+        return filled < min(due + _SPARE_STEP, self.segment_bytes)
 
     def extend_spare(self, seq: int) -> None:
         """Prepare another part of the file of segment ``seq``, so that no write has to wait for all of it."""
@@ -144,26 +165,30 @@ class SegmentFiles:
         :param keep: number of bytes that must stay free.
         """
         fs = self._file_system
-        whole = self._has_reserve_of(self._reserve_bytes)
+        has_whole_reserve = self._has_reserve_of(self._reserve_bytes)
         free = fs.free(self._wal)
-        if not whole and free >= keep + self._reserve_bytes:
-            whole = self._fill_reserve(self._reserve_bytes)
+        if not has_whole_reserve and free >= keep + self._reserve_bytes:
+            has_whole_reserve = self._fill_reserve(self._reserve_bytes)
             free = fs.free(self._wal)
         elif not self.holds_reserve() and free >= self.segment_bytes:
             # Reserve the space now: it may be gone when the next segment is needed.
             self._fill_reserve(min(self._reserve_bytes, self.segment_bytes))
             free = fs.free(self._wal)
-        spare = self._spare[1] if self._spare is not None else 0
-        needed = keep + max(0, self.segment_bytes - spare) + (0 if whole else self._reserve_bytes)
-        self.full = not whole or free < needed
+
+        filled = self._spare[1] if self._spare is not None else 0
+        needed = keep + max(0, self.segment_bytes - filled)
+        if not has_whole_reserve:
+            needed += self._reserve_bytes
+
+        self.full = not has_whole_reserve or free < needed
         if self.full:
             self._drop_spare()
         return DiskSpace(free, needed, fs.total(self._wal))
 
     def _drop_spare(self) -> None:
-        """Delete the prepared segment: on a full disk, the reserve comes first."""
+        """Delete the spare. On a full disk, its space is needed for the reserve."""
         if self._spare is not None:
-            file = self._spare[0]
+            file, _ = self._spare
             self._spare = None
             file.close()
             self._file_system.remove(file.path)
@@ -174,6 +199,7 @@ class SegmentFiles:
         temporary = f"{self._reserve}.tmp"
         if fs.exists(temporary):
             fs.remove(temporary)
+
         file = fs.create(temporary)
         try:
             file.zero(0, size)
@@ -183,14 +209,15 @@ class SegmentFiles:
             return False
         finally:
             file.close()
+
         fs.rename(temporary, self._reserve)
         fs.sync_dir(self._wal)
         return True
 
     def close(self) -> None:
-        """Close the prepared segment. The next ``open`` deletes its file."""
+        """Close the spare. Its file is deleted when the log is next opened."""
         if self._spare is not None:
-            file = self._spare[0]
+            file, _ = self._spare
             self._spare = None
             file.close()
 

@@ -28,7 +28,7 @@ _MIN_SEGMENT_BYTES = 16 << 10
 _MAX_SEGMENT_BYTES = 1 << 30
 _MAX_RECORD_BYTES = 4 << 20
 _FULL_IDLE_FACTOR = 100
-"""Factor for the idle time on a full disk, because an empty record takes a page of the remaining space."""
+"""On a full disk, the store waits this many times as long before it writes an empty record, which takes a page."""
 _SLOW_SECONDS = 1.0
 """Slower writes are logged as a warning."""
 
@@ -83,47 +83,67 @@ class FileLogStore:
             raise ConfigError("idle_seconds", idle_seconds, "must be greater than 0")
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
+
         self.identity: Identity
         self.run_id: RunId
         self.known_run_ids: Mapping[bytes, RunId]
-        files = RealFileSystem(self._waits)
+
+        files = RealFileSystem(self._waits_for_descriptors)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""
-        self._given = os.fspath(directory)
+        self._given_directory = os.fspath(directory)
         self._directory = directory_on(file_system or files, directory)
         self.location = os.path.abspath(self._directory)
+
         self._reactor = reactor
         self._idle_seconds = idle_seconds
-        self._owned = ThreadExecutor(reactor, f"log-{node_id}") if executor is None else None
-        self._executor: IExecutor = executor if self._owned is None else self._owned  # type: ignore[assignment]
+        self._own_executor: ThreadExecutor | None = None
+        """The executor, if this store has created it and so has to stop it."""
+        if executor is None:
+            self._own_executor = ThreadExecutor(reactor, f"log-{node_id}")
+            executor = self._own_executor
+        self._executor: IExecutor = executor
         self._writer = LogWriter(
             files if file_system is None else file_system,
             Layout(self._directory),
             node_id,
             random_bytes,
-            segment_bytes,
-            reserve_bytes,
-            min(_MAX_RECORD_BYTES, segment_bytes // 4),
-            tail_bytes,
+            segment_bytes=segment_bytes,
+            reserve_bytes=reserve_bytes,
+            record_bytes=min(_MAX_RECORD_BYTES, segment_bytes // 4),
+            tail_bytes=tail_bytes,
         )
+
+        # The lifecycle.
         self._opened = False
         self._recovered = False
         self._failure: BaseException | None = None
-        self._pending: list[_Item] = []
-        self._durable: deque[Deferred[None]] = deque()
-        self._firing = False
-        self._writing = False
-        self._housekeeping = False
         self._closing = False
         self._closed = False
         self._close_waiters: list[Deferred[None]] = []
-        self._purged = 0
-        self._marked = True
+
+        # Group commit.
+        self._pending: list[_Item] = []
+        """The writes that wait for the next group."""
+        self._durable: deque[Deferred[None]] = deque()
+        """The Deferreds of durable writes that have yet to be fired."""
+        self._firing = False
+        self._writing = False
         self._started_at = 0.0
+        """When the newest group, or the recovery, was started."""
+        self._purged = 0
+
+        # Housekeeping between writes.
+        self._housekeeping = False
+        self._marked = True
+        """Whether an empty record was requested after the last write."""
         self._idle_call: Any = None
 
-    def _waits(self) -> bool:
-        """Return whether to wait for free file descriptors. A lack of them in ``open`` means the limit is too low."""
+    def _waits_for_descriptors(self) -> bool:
+        """Return whether a call that finds no free file descriptor should wait for one, instead of failing.
+
+        It should not during ``open``, because a lack of descriptors at the start means that the limit is too low.
+        """
         return self._recovered and not self._closing
 
     # ILogStore
@@ -138,16 +158,20 @@ class FileLogStore:
         self._opened = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
-        return self._run(self._open).addCallback(self._found)
+        return self._run(self._open).addCallback(self._recovery_done)
 
     def _open(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
-        # twistd --rundir changes the directory between the constructor and this call, and 0.6.0 has used the later one.
-        if (later := os.path.abspath(self._given)) != self.location and os.path.isdir(Layout(later).wal):
-            rule = f"was {self.location} when the store was created, but {later} has a log; give an absolute path"
-            raise ConfigError("directory", self._given, rule)
+        # twistd --rundir changes the current directory between the constructor and this call. Version 0.6.0 resolved a
+        # relative path only now, so it may have left a log in another place, which must not be ignored.
+        resolved_now = os.path.abspath(self._given_directory)
+        if resolved_now != self.location and os.path.isdir(Layout(resolved_now).wal):
+            rule = (
+                f"was {self.location} when the store was created, but {resolved_now} has a log; give an absolute path"
+            )
+            raise ConfigError("directory", self._given_directory, rule)
         return self._writer.open_for_node()
 
-    def _found(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
+    def _recovery_done(self, result: tuple[Identity, RecoveredState, RunIdRecord]) -> RecoveredState:
         self._recovered = True
         self.identity, start, run_ids = result
         self.run_id = run_ids.run_id
@@ -180,6 +204,7 @@ class FileLogStore:
         :raises InvariantBroken: if ``upto`` is not a position in the log.
         """
         if upto.index <= self._purged:
+            # There is nothing to purge. An empty write still fires in order with the earlier ones.
             return self._submit(LogWrite())
         done = self._submit(Purge(upto))
         self._purged = upto.index
@@ -192,10 +217,10 @@ class FileLogStore:
         :raises LogCompacted: if ``first`` was purged.
         """
         refusal = self._refusal("read")
-        if refusal is None and first <= self._purged:
-            refusal = LogCompacted(self._purged + 1)
         if refusal is not None:
             return fail(refusal)
+        if first <= self._purged:
+            return fail(LogCompacted(self._purged + 1))
         return self._run(self._writer.read, first, last, max_bytes)
 
     @property
@@ -236,7 +261,9 @@ class FileLogStore:
 
     def _run_if_open(self, operation: str, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
         refusal = self._refusal(operation)
-        return self._run(call, *args) if refusal is None else fail(refusal)
+        if refusal is not None:
+            return fail(refusal)
+        return self._run(call, *args)
 
     def _run(self, call: Callable[..., _T], *args: Any) -> Deferred[_T]:
         """Run a call on the executor. If it fails, so does the store. Cancelling the Deferred only ends the wait."""
@@ -258,6 +285,7 @@ class FileLogStore:
         self._failure = error
         if self._recovered:
             self.log.critical("The log in {directory} failed: {error}", directory=self._directory, error=error)
+
         pending = self._pending
         self._pending = []
         for _, done in pending:
@@ -282,6 +310,7 @@ class FileLogStore:
         self._writing = True
         if self._reactor is not None:
             self._started_at = self._reactor.seconds()
+
         items = [item for item, _ in group]
         _ = maybeDeferred(self._executor.run, self._writer.commit, items).addCallbacks(
             self._group_durable, self._group_failed, callbackArgs=(group,), errbackArgs=(group,)
@@ -291,6 +320,7 @@ class FileLogStore:
         self._marked = False
         self._durable.extend([done for _, done in group])
         self._warn()
+
         if self._pending:
             # Start the next group before the callbacks run, so that the disk is not idle meanwhile.
             self._write_group()
@@ -298,6 +328,7 @@ class FileLogStore:
             self._writing = False
             if self._closing:
                 self._finish()
+
         if has_work:
             self._do_housekeeping(True)
         if self._idle_call is None:
@@ -324,6 +355,7 @@ class FileLogStore:
             self._finish()
 
     def _warn(self) -> None:
+        """Log a warning if the last write was slow, and log those that the writer has collected in its thread."""
         if self._reactor is not None:
             seconds = self._reactor.seconds() - self._started_at
             if seconds > _SLOW_SECONDS:
@@ -335,7 +367,8 @@ class FileLogStore:
 
     def _do_housekeeping(self, has_work: bool) -> None:
         """Delete purged segments and prepare the next one, step by step, so that writes can run in between."""
-        if has_work and not self._housekeeping and not self._closing and self._failure is None:
+        is_usable = not self._closing and self._failure is None
+        if has_work and is_usable and not self._housekeeping:
             self._housekeeping = True
             _ = self._run(self._writer.do_work).addCallbacks(self._housekeeping_done, self._housekeeping_failed)
 
@@ -352,19 +385,29 @@ class FileLogStore:
             self._idle_call = self._reactor.callLater(self._idle_seconds, self._idle)
 
     def _idle(self) -> None:
+        """Write an empty record if the last write is old enough. Otherwise, check again later."""
         self._idle_call = None
         if self._marked or self._closing or self._failure is not None:
             return
-        timeout = self._idle_seconds * (_FULL_IDLE_FACTOR if self._writer.full else 1)
+
+        timeout = self._idle_seconds
+        if self._writer.full:
+            timeout *= _FULL_IDLE_FACTOR
         left = self._started_at + timeout - self._reactor.seconds()
-        if self._writing or left > 0:
-            delay = min(max(left, 0.001), self._idle_seconds) if not self._writing else self._idle_seconds
+
+        if self._writing:
+            self._idle_call = self._reactor.callLater(self._idle_seconds, self._idle)
+        elif left > 0:
+            delay = min(max(left, 0.001), self._idle_seconds)
             self._idle_call = self._reactor.callLater(delay, self._idle)
-            return
-        self._marked = True
-        _ = self._run(self._writer.mark).addErrback(self._housekeeping_failed)
+        else:
+            self._marked = True
+            _ = self._run(self._writer.mark).addErrback(self._housekeeping_failed)
+
+    # Closing
 
     def _finish(self) -> None:
+        """Close the store, now that no write is in progress."""
         if self._idle_call is not None:
             self._idle_call.cancel()
             self._idle_call = None
@@ -372,12 +415,14 @@ class FileLogStore:
 
     async def _close_all(self) -> None:
         failure: Exception | None = None
+        clean = self._failure is None
         try:
-            await self._executor.run(self._writer.close, self._failure is None)
+            await self._executor.run(self._writer.close, clean)
         except Exception as error:  # in any case, the thread must be stopped
             failure = error
-        if self._owned is not None:
-            await self._owned.stop()
+
+        if self._own_executor is not None:
+            await self._own_executor.stop()
         if failure is not None:
             raise failure
 

@@ -16,7 +16,7 @@ from ._packing import RecordBuilder, pack_writes
 from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, adopted_identity, read_identity, write_identity
 from .index import LogIndex, Summary
-from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound
+from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound, whole_sectors
 from .recovery import Layout, encode_seal_record, leftover_segments, recover
 from .run_ids import RunIdFile, RunIdRecord, make_run_ids, read_run_ids
 from .scan import read_entries
@@ -26,8 +26,11 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
-def _final(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concatenate[LogWriter, _P], _R]:
-    """Refuse every call after a failure. Calls may already be queued when the failure becomes known."""
+def _fails_permanently(method: Callable[Concatenate[LogWriter, _P], _R]) -> Callable[Concatenate[LogWriter, _P], _R]:
+    """Decorate a method, so that after it has failed once, all decorated methods raise that same error.
+
+    The store refuses new calls after a failure, too. But others may already be queued on the executor by then.
+    """
 
     @functools.wraps(method)
     def call(self: LogWriter, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
@@ -84,8 +87,8 @@ class LogWriter:
         self._lock: IFileLock | None = None
         self._file: IFile | None = None
         self._run_ids: RunIdFile | None = None
-        self._closed = True
-        """Whether the last record proves that damage before it is not an unfinished write."""
+        self._marked = True
+        """Whether no empty record is needed, because the active segment ends with one, or has no records at all."""
         self._failure: BaseException | None = None
 
     # Opening and closing
@@ -95,7 +98,7 @@ class LogWriter:
         try:
             return self._open()
         except BaseException:
-            self.close(False)
+            self.close(clean=False)
             raise
 
     def open_for_node(self) -> tuple[Identity, RecoveredState, RunIdRecord]:
@@ -105,7 +108,7 @@ class LogWriter:
             self._run_ids = RunIdFile(self._file_system, self._layout.directory)
             self._run_ids.start_run(self._random_bytes)
         except BaseException:
-            self.close(False)
+            self.close(clean=False)
             raise
         return identity, start, self._run_ids.record
 
@@ -115,13 +118,15 @@ class LogWriter:
         fs.mkdir(layout.directory)
         self._lock = fs.lock(layout.lock)
         self._files.fit(fs.total(layout.directory))
+
         identity = read_identity(fs, layout.directory)
         if identity is None:
             self._create_log()
         else:
             read_run_ids(fs, layout.directory)  # report damage before any change
             self._identity = identity
-            self._index, self._closed, self.warnings = recover(fs, layout, identity)
+            self._index, self._marked, self.warnings = recover(fs, layout, identity)
+
         self._file = fs.open(self._index.active.path)
         self.mark()
         self.drop_purged()
@@ -129,15 +134,20 @@ class LogWriter:
         if self._files.full:
             self.warnings.append(f"{layout.wal}: the disk is full or almost full")
         self._update_needs_purge()
-        return self._identity, self._start()
+        return self._identity, self._recovered_state()
 
-    def _start(self) -> RecoveredState:
+    def _recovered_state(self) -> RecoveredState:
         index = self._index
         first = max(index.active.tail_start(self._tail_bytes), index.purged.index + 1)
         tail = read_entries(self._file_system, index, first, index.last.index, self._record_bytes + self._tail_bytes)
         if tail and tail[-1].index != index.last.index:
-            tail = []
-        configs = [read_entries(self._file_system, index, at, at, 1)[0] for at in index.configs()]
+            tail = []  # a tail is of use only if it reaches the end of the log
+
+        configs = []
+        for config_index in index.configs():
+            [entry] = read_entries(self._file_system, index, config_index, config_index, max_bytes=1)
+            configs.append(entry)
+
         return RecoveredState(
             hard_state=index.state,
             purged=index.purged,
@@ -156,39 +166,48 @@ class LogWriter:
         fs.sync_dir(layout.directory)
         for path in leftover_segments(fs, layout):
             fs.remove(path)
+
         self._identity = Identity(self._node_id, self._random_bytes(16))
         self._index = LogIndex(Summary())
         size = self._files.segment_bytes
-        segment, file = self._files.create(self._header(1, 0, 0, Summary(), size), size)
+        header = self._header(seq=1, previous_end=0, chain=0, summary=Summary(), size=size)
+        segment, file = self._files.create(header, size)
         file.close()
         self._index.segments.append(segment)
+
         make_run_ids(fs, layout.directory)
         write_identity(fs, layout.directory, self._identity)
 
-    @_final
+    @_fails_permanently
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
         """Save the run ids of other nodes; see ``ILogStore.save_run_ids``."""
         assert self._run_ids is not None
         self._run_ids.save_run_ids(known_run_ids)
 
-    @_final
+    @_fails_permanently
     def adopt(self, identity: Identity) -> Identity:
         """Set node id, cluster, origin and name; see ``ILogStore.adopt``."""
         used = self._index.summary != Summary() or len(self._index.segments) > 1
-        adopted = adopted_identity(self._identity, identity, used, f"{self._layout.directory}/{IDENTITY_NAME}")
-        if adopted != self._identity:
-            directory = self._layout.directory
-            # The path may lead elsewhere by now, and the identity there would be lost, and with it that node's data.
-            if read_identity(self._file_system, directory) != self._identity:
-                raise StorageFailed(
-                    "use", directory, "a volume was mounted there after the start; start the node again"
-                )
-            write_identity(self._file_system, directory, adopted)
-            self._identity = adopted
+        directory = self._layout.directory
+        adopted = adopted_identity(self._identity, identity, used, f"{directory}/{IDENTITY_NAME}")
+        if adopted == self._identity:
+            return adopted
+
+        # If a volume was mounted here since the start, the path may lead to the data directory of another node.
+        # Overwriting the identity there would make that node's data unusable.
+        if read_identity(self._file_system, directory) != self._identity:
+            raise StorageFailed("use", directory, "a volume was mounted there after the start; start the node again")
+
+        write_identity(self._file_system, directory, adopted)
+        self._identity = adopted
         return adopted
 
     def close(self, clean: bool) -> None:
-        """Release the files and the lock. With ``clean``, write an empty record first, if one is missing."""
+        """Release the files and the lock.
+
+        :param clean: whether this is an orderly stop. The log is then ended with an empty record (see :meth:`mark`), so
+            that the next start knows that the last write was complete.
+        """
         try:
             if self._file is not None:
                 if clean and self._failure is None:
@@ -205,7 +224,7 @@ class LogWriter:
 
     # Writing
 
-    @_final
+    @_fails_permanently
     def commit(self, items: Sequence[LogWrite | Purge]) -> bool:
         """Write a group durably. Each record is synced before the next one is written.
 
@@ -217,6 +236,7 @@ class LogWriter:
                 self._append(record)
         except ValueError as error:
             raise InvariantBroken(str(error)) from error
+
         if self._files.full:  # otherwise, no purge is needed
             self._update_needs_purge()
         return self._files.wants_spare(self._index.active) or self._index.has_purged
@@ -224,40 +244,49 @@ class LogWriter:
     def _append(self, record: RecordBuilder) -> None:
         payload = b"".join(record.buffers)
         active = self._index.active
+
         # After the record, there must be room for an empty record and for the seal.
         room = record_bound(len(payload)) + PAGE
         growth = record.points, record.terms, record.configs
         if active.end + room + active.seal_size(*growth) > active.header.size:
             self._rotate(room + seal_bound(*growth))
             active = self._index.active
+
         self._index.apply(record.operations, active.end)
         self._write(active, BATCH, payload, record.entries, record.first)
-        self._closed = False
+        self._marked = False
 
     def _write(self, active: Segment, kind: int, payload: bytes, entries: int = 0, first: int = 0) -> None:
+        """Write one record at the end of the active segment, and sync it."""
         last = self._index.last.index
         if not entries:
             first = last + 1
-        record, chain = encode_record(
-            kind, payload, entries, first, last, active.end, active.header.salt, active.chain
-        )  # fmt: skip
+        record, chain = encode_record(kind, payload, entries, first, last, active.end, active.header.salt, active.chain)
+
         assert self._file is not None
         self._file.write(active.end, record)
         self._file.sync()
+
         active.end += len(record)
         active.chain = chain
 
-    @_final
+    @_fails_permanently
     def mark(self) -> None:
-        """Write an empty record, unless the last one is empty. It proves that earlier damage is not a torn write."""
-        if self._closed:
+        """Write an empty record (a MARK), unless the last record is one.
+
+        Recovery drops an incomplete last record, because a crash may have interrupted its write. But a record is only
+        written after the one before it is durable. So if a MARK follows an invalid record, recovery knows that durable
+        data was damaged, and reports that.
+        """
+        if self._marked:
             return
+
         active = self._index.active
         position = mark_position(active.end)
         if position + SECTOR + active.seal_size(0, 0, 0) <= active.header.size:
             active.end = position
             self._write(active, MARK, b"")
-            self._closed = True
+            self._marked = True
 
     def _rotate(self, room: int) -> None:
         """Continue in a new segment with at least ``room`` bytes.
@@ -265,39 +294,49 @@ class LogWriter:
         Recovery relies on the order: the new file is durable under its name before the old one is sealed, and the seal
         is durable before the first record is written to the new file.
         """
-        old = self._index.active
         index = self._index
-        wanted = SEGMENT_HEADER + room
-        header = self._header(
-            old.header.seq + 1, old.end, old.chain, index.summary, max(self._files.segment_bytes, wanted)
-        )  # fmt: skip
-        segment, file = self._files.create(header, wanted)
+        old = index.active
+        min_size = SEGMENT_HEADER + room
+        size = max(self._files.segment_bytes, min_size)
+        header = self._header(old.header.seq + 1, old.end, old.chain, index.summary, size)
+        segment, file = self._files.create(header, min_size)
+
         assert self._file is not None
         seal = encode_seal_record(old, index.summary)
         with closed_on_error(file):
             self._file.write(old.end, seal)
             self._file.sync()
             self._file.close()
-        old.sealed, old.seal_bytes = True, len(seal)
+        old.sealed = True
+        old.seal_bytes = len(seal)
+
         index.segments.append(segment)
         self._file = file
-        self._closed = True
+        self._marked = True
 
     def _header(self, seq: int, previous_end: int, chain: int, summary: Summary, size: int) -> SegmentHeader:
         salt = int.from_bytes(self._random_bytes(4), "little")
-        mine = self._identity
-        size = -(-size // SECTOR) * SECTOR
         return SegmentHeader(
-            mine.cluster_id, mine.node_id, mine.incarnation, seq, size, salt, chain, previous_end,
-            summary.last, summary.purged, summary.state, summary.committed,
-        )  # fmt: skip
+            cluster_id=self._identity.cluster_id,
+            node_id=self._identity.node_id,
+            incarnation=self._identity.incarnation,
+            seq=seq,
+            size=whole_sectors(size),
+            salt=salt,
+            chain=chain,
+            previous_end=previous_end,
+            last=summary.last,
+            purged=summary.purged,
+            state=summary.state,
+            committed=summary.committed,
+        )
 
     @property
     def full(self) -> bool:
         """Whether the disk is full."""
         return self._files.full
 
-    @_final
+    @_fails_permanently
     def space(self, keep: int) -> DiskSpace:
         """Check the free space; see ``ILogStore.space``."""
         self.drop_purged()
@@ -313,7 +352,7 @@ class LogWriter:
         helps = oldest is not active and oldest.last <= self._index.committed
         self.needs_purge = self.full and almost_full and helps and not self._files.holds_reserve()
 
-    @_final
+    @_fails_permanently
     def do_work(self) -> bool:
         """Delete purged segments, or prepare a part of the next one. Return whether there is more to do."""
         self.drop_purged()
@@ -332,7 +371,7 @@ class LogWriter:
         if first <= self._index.purged.index:
             raise LogCompacted(self._index.purged.index + 1)
         end = self._index.last.index
-        if not first <= end or last < first:
+        if first > end or last < first:
             raise ValueError(f"entries {first} to {last} are not in the log, which ends at {end}")
         return read_entries(self._file_system, self._index, first, min(last, end), max_bytes)
 

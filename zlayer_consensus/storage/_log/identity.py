@@ -57,20 +57,25 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
     if not file_system.exists(path):
         return None
     data = file_system.read(path, 0, _MAX_SIZE)
+
     if len(data) < _HEAD.size:
         raise StorageCorrupt(path, 0, "the file is too short", 1)
     magic, version, reserved, length, check = _HEAD.unpack_from(data)
     body = data[_HEAD.size :]
-    if magic != _MAGIC or reserved or length != len(body) or crc32(body, version) != check:
+    has_valid_head = magic == _MAGIC and reserved == 0 and length == len(body)
+    if not has_valid_head or crc32(body, version) != check:
         raise StorageCorrupt(path, 0, "the checksum does not match", 1)
     if version > FORMAT_VERSION:
         raise WrongIdentity(path, "format version", str(FORMAT_VERSION), str(version))
+
     try:
         if version != FORMAT_VERSION:
             raise ValueError(f"there is no format {version}")
         plain = loads(body)
         identity = validate(plain, Identity)
-        if wrong := plain.keys() ^ asdict(identity).keys():  # msgspec allows both for a dataclass
+        # For a dataclass, msgspec accepts unknown keys, and missing ones that have a default.
+        wrong = plain.keys() ^ asdict(identity).keys()
+        if wrong:
             raise ValueError(f"missing or unknown keys: {sorted(wrong)}")
     except ValueError as error:
         raise StorageCorrupt(path, _HEAD.size, f"the content is not an identity: {error}", 1) from None

@@ -72,10 +72,11 @@ class LogIndex:
     def _append(self, batch: Batch, offset: int) -> None:
         if batch.first != self.last.index + 1:
             raise BrokenRule(f"entry {batch.first} does not follow the log's last entry {self.last}")
-        first_term = batch.terms[0][1]
-        last_term = batch.terms[-1][1]
+        _, first_term = batch.terms[0]
+        _, last_term = batch.terms[-1]
         if first_term < self.last.term:
             raise BrokenRule(f"entry {batch.first} of term {first_term} follows {self.last}")
+
         self.segments[-1].add(batch, offset)
         self.last = LogId(last_term, batch.last)
 
@@ -84,12 +85,14 @@ class LogIndex:
             raise BrokenRule(f"truncation after {last} would remove committed entries up to {self.committed}")
         if last >= self.last.index:
             return
+
         term = self.term_at(last)
         if term is None:
             if last > self.segments[0].header.last.index:
                 raise BrokenRule(f"truncation after entry {last}, which is not in the log")
-            # Only in recovery: the entry's segment was deleted, and a later purge record covers the entry.
+            # This happens only in recovery. The entry's segment was deleted, and a later purge record covers the entry.
             term = UNKNOWN
+
         self._cut(last)
         self.last = LogId(term, last)
 
@@ -104,22 +107,26 @@ class LogIndex:
         position = reset.position
         if position.index < self.committed:
             raise BrokenRule(f"a reset to {position} would remove committed entries up to {self.committed}")
+
         for segment in self.segments:
             segment.cut(0)
         self.active.restart(0)
         self.active.first = position.index + 1
         self.active.last = position.index
         self.needed = 0
-        self.last = self.purged = position
+        self.last = position
+        self.purged = position
         self.committed = position.index
 
     def _set_state(self, state: HardState) -> None:
         if state.term < self.state.term:
             raise BrokenRule(f"the term decreases from {self.state.term} to {state.term}")
-        if state.term == self.state.term and state.voted_for != self.state.voted_for and self.state.voted_for:
+        has_voted = state.term == self.state.term and self.state.voted_for != 0
+        if has_voted and state.voted_for != self.state.voted_for:
             raise BrokenRule(f"a second vote in term {state.term}: {self.state.voted_for}, then {state.voted_for}")
         if state.commit > self.last.index:
             raise BrokenRule(f"commit index {state.commit} is after the last entry {self.last}")
+
         self.state = state
         self.committed = max(self.committed, state.commit)
 
@@ -132,6 +139,7 @@ class LogIndex:
         # The term is None only in recovery, if the entry's segment was already deleted.
         if term is not None and term != upto.term:
             raise BrokenRule(f"a purge up to {upto}, but the log has term {term} there")
+
         self.purged = upto
         if upto.index == self.last.index:
             self.last = upto
@@ -150,7 +158,10 @@ class LogIndex:
 
     def load(self, summary: Summary) -> None:
         """Set the state from a segment's header."""
-        self.last, self.purged, self.state, self.committed = summary
+        self.last = summary.last
+        self.purged = summary.purged
+        self.state = summary.state
+        self.committed = summary.committed
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry or of the purge position; None if it is unknown."""
@@ -158,6 +169,7 @@ class LogIndex:
             return None if self.last.term == UNKNOWN else self.last.term
         if index == self.purged.index:
             return self.purged.term
+
         segment = self.find(index)
         if segment is None:
             return None
@@ -175,28 +187,31 @@ class LogIndex:
 
     def terms(self) -> tuple[tuple[int, int], ...]:
         """Return ``(first index, term)`` of each run of entries after the purge position."""
-        runs: list[tuple[int, int]] = []
         start = self.purged.index + 1
+        if self.last.index < start:
+            return ()
+
+        runs: list[tuple[int, int]] = []
         for segment in self.segments:
             for first, term in segment.terms:
                 if runs and runs[-1][1] == term:
                     continue
                 if first <= start:
-                    runs = [(start, term)]
+                    runs = [(start, term)]  # all earlier runs are purged
                 else:
                     runs.append((first, term))
-        # Runs before the purge position were replaced by later ones, but one remains if no entry is left.
-        return tuple(runs) if self.last.index >= start else ()
+        return tuple(runs)
 
     def configs(self) -> list[int]:
         """Return the indexes of the CONFIG entries after the purge position."""
-        return [i for segment in self.segments for i in segment.configs if i > self.purged.index]
+        return [index for segment in self.segments for index in segment.configs if index > self.purged.index]
 
     @property
     def has_purged(self) -> bool:
         """Whether ``take_purged`` would return anything."""
         oldest = self.segments[0]
-        return len(self.segments) > 1 and max(oldest.first, self.purged.index + 1) > oldest.last
+        first_needed = max(oldest.first, self.purged.index + 1)
+        return len(self.segments) > 1 and first_needed > oldest.last
 
     def take_purged(self) -> list[Segment]:
         """Remove the oldest segments if all of their entries are purged; return them, oldest first."""

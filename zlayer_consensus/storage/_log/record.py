@@ -18,14 +18,19 @@ SECTOR = 512
 PAGE = 4096
 """A MARK starts on a new page, so that no single lost page contains both the MARK and the record before it."""
 
+# The types of records. A BATCH has entries and other operations. A MARK is empty, and only proves that the record
+# before it was durable. A SEAL ends a segment.
 BATCH = 1
 MARK = 2
 SEAL = 3
 _TYPES = frozenset((BATCH, MARK, SEAL))
 _MAGIC = b"ZLrc"
+
+# Recovery recognises an unfinished write by a sector of zeros, so no sector of a complete record may look like that.
+# Every payload is followed by the byte _END. A payload with long runs of zeros is also *striped*: that byte is inserted
+# after every _STRIPE bytes, so that each sector has one.
 _STRIPED = 1
 _STRIPE = SECTOR - 1
-# Not zero, so that the last sector of a record, and each sector of a striped one, differs from an unwritten sector.
 _END = b"\xa5"
 _MANY_ZEROS = bytes(SECTOR // 2)
 """A sector without this many zeros in a row has at least two other bytes, so a single flipped bit cannot blank it."""
@@ -41,6 +46,8 @@ _TAG = struct.Struct("<B3xI")
 _PAIR = struct.Struct("<QQ")
 _STATE = struct.Struct("<QQQ")
 _INDEX = struct.Struct("<Q")
+
+# The tags of the operations in a BATCH.
 _TRUNCATE = 1
 _ENTRIES = 2
 _SET_STATE = 3
@@ -122,19 +129,26 @@ class RecordHeader(NamedTuple):
     size: int
 
 
+def whole_sectors(size: int) -> int:
+    """Return a size in bytes, rounded up to a multiple of :data:`SECTOR`."""
+    return (size + SECTOR - 1) // SECTOR * SECTOR
+
+
 def mark_position(end: int) -> int:
-    """Return the offset of a MARK after a record that ends at ``end``."""
-    return -(-end // PAGE) * PAGE
+    """Return the offset of a MARK after a record that ends at ``end``, which is rounded up to a whole page."""
+    return (end + PAGE - 1) // PAGE * PAGE
 
 
 def record_size(length: int) -> int:
     """Return the size in the file of a record with ``length`` stored payload bytes."""
-    return -(-(RECORD_HEADER + length + 1) // SECTOR) * SECTOR
+    used = RECORD_HEADER + length + len(_END)
+    return (used + SECTOR - 1) // SECTOR * SECTOR  # whole_sectors, without the cost of a call for every write
 
 
 def record_bound(length: int) -> int:
-    """Return the maximum size in the file of a record whose payload has ``length`` bytes before it is stored."""
-    return -(-(RECORD_HEADER + length + length // _STRIPE + 1) // SECTOR) * SECTOR
+    """Return the maximum size in the file of a record whose payload has ``length`` bytes before it is striped."""
+    used = RECORD_HEADER + length + length // _STRIPE + len(_END)
+    return (used + SECTOR - 1) // SECTOR * SECTOR  # whole_sectors, as above
 
 
 def encode_record(
@@ -151,11 +165,13 @@ def encode_record(
     if _MANY_ZEROS in payload:
         flags = _STRIPED
         payload = _END.join([payload[at : at + _STRIPE] for at in range(0, len(payload), _STRIPE)])
+
     length = len(payload)
     head = _HEADER.pack(_MAGIC, kind, flags, 0, length, entries, first, last, position, crc32(payload))
     chain = crc32(head, chain ^ salt)
     head += chain.to_bytes(4, "little")
     head += crc32(head, salt).to_bytes(4, "little")
+
     record = b"".join((head.ljust(RECORD_HEADER, b"\0"), payload, _END))
     return record.ljust(record_size(length), b"\0"), chain
 
@@ -170,14 +186,17 @@ def parse_header(sector: bytes, position: int, salt: int) -> RecordHeader:
     chain, check = _CHECKS.unpack_from(sector, _CHAIN_END)
     if crc32(sector[:_CHECKED_END], salt) != check:
         raise BadRecord("the record header's checksum does not match")
-    magic, kind, flags, reserved, length, entries, first, last, own, payload_crc = _HEADER.unpack_from(sector)
-    if magic != _MAGIC or kind not in _TYPES or flags > _STRIPED or reserved:
+
+    magic, kind, flags, reserved, length, entries, first, last, written_for, payload_crc = _HEADER.unpack_from(sector)
+    is_known = magic == _MAGIC and kind in _TYPES and flags <= _STRIPED and reserved == 0
+    if not is_known:
         raise BadRecord(f"the record has an unknown type {kind} or flags {flags}")
-    if own != position:
-        raise BadRecord(f"the record was written for offset {own}")
+    if written_for != position:
+        raise BadRecord(f"the record was written for offset {written_for}")
     if any(sector[_CHECKED_END + 4 : RECORD_HEADER]):
         raise BadRecord("the record header's padding is not zero")
-    return RecordHeader(kind, flags, length, entries, first, last, own, payload_crc, chain, record_size(length))
+
+    return RecordHeader(kind, flags, length, entries, first, last, position, payload_crc, chain, record_size(length))
 
 
 def check_record(header: RecordHeader, record: bytes, salt: int, chain: int | None) -> bytes:
@@ -191,10 +210,12 @@ def check_record(header: RecordHeader, record: bytes, salt: int, chain: int | No
     stored = record[RECORD_HEADER:end]
     if len(record) != header.size or crc32(stored) != header.payload_crc:
         raise BadRecord("the record's checksum does not match")
-    if record[end : end + 1] != _END or record.count(0, end + 1) != header.size - end - 1:
+    padding_size = header.size - end - 1
+    if record[end : end + 1] != _END or record.count(0, end + 1) != padding_size:
         raise BadRecord("the record's padding is not zero")
     if chain is not None and crc32(record[:_CHAIN_END], chain ^ salt) != header.chain:
         raise BadRecord("the record does not continue the previous one")
+
     if header.flags & _STRIPED:
         return b"".join([stored[at : at + _STRIPE] for at in range(0, len(stored), SECTOR)])
     return stored
@@ -213,6 +234,7 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
     configs: list[int] = []
     buffers = [_TAG.pack(_ENTRIES, count)]
     raws: list[bytes] = []
+
     for index, entry_term, kind, raw in entries:
         if index != expected:
             raise ValueError(f"the entries from {first} on are not contiguous")
@@ -226,9 +248,11 @@ def encode_batch(entries: Sequence[Entry]) -> tuple[Batch, list[bytes]]:
         expected += 1
         buffers.append(len(raw).to_bytes(4, "little"))
         raws.append(raw)
-    for index, term, _, raw in entries[:: count - 1 or 1]:  # the first and the last
+
+    for index, term, _, raw in (entries[0], entries[-1]):
         if _ENTRY.unpack_from(raw) != (index, term):
             raise ValueError(f"the bytes of entry {index} belong to another entry")
+
     buffers += raws
     return Batch(first, expected - 1, tuple(terms), tuple(configs)), buffers
 
@@ -269,6 +293,7 @@ def decode_operations(payload: bytes) -> list[Operation]:
 
 
 def _decode_small(tag: int, payload: bytes, at: int) -> tuple[Operation, int]:
+    """Decode any operation except a batch, at the offset ``at``. Return it, and the offset after it."""
     if tag == _SET_STATE:
         return SetState(HardState(*_STATE.unpack_from(payload, at))), at + _STATE.size
     if tag == _TRUNCATE:
@@ -281,13 +306,15 @@ def _decode_small(tag: int, payload: bytes, at: int) -> tuple[Operation, int]:
 
 
 def _decode_batch(payload: bytes, at: int, count: int) -> tuple[Batch, int]:
+    """Check the ``count`` entries of a batch at the offset ``at``. Return their description, and the next offset."""
     lengths = struct.unpack_from(f"<{count}I", payload, at)
     at += 4 * count
     if not count or min(lengths) < ENTRY_OVERHEAD or at + sum(lengths) > len(payload):
         raise BadRecord("the lengths of the entries do not match the size of the record")
+
     unpack = _ENTRY.unpack_from
-    expected = _INDEX.unpack_from(payload, at)[0]
-    first = expected
+    first = _INDEX.unpack_from(payload, at)[0]
+    expected = first
     term = -1
     terms: list[tuple[int, int]] = []
     configs: list[int] = []
@@ -300,12 +327,13 @@ def _decode_batch(payload: bytes, at: int, count: int) -> tuple[Batch, int]:
                 raise BadRecord(f"entry {index} of term {entry_term} follows one of term {term}")
             term = entry_term
             terms.append((index, term))
+
         kind = payload[at + _KIND_AT]
-        if kind >= _CONFIG:
-            if kind == _CONFIG:
-                configs.append(index)
-            elif kind > _MAX_KIND:
-                raise BadRecord(f"entry {index} has the unknown kind {kind}")
+        if kind == _CONFIG:
+            configs.append(index)
+        elif kind > _MAX_KIND:
+            raise BadRecord(f"entry {index} has the unknown kind {kind}")
+
         expected += 1
         at += length
     return Batch(first, expected - 1, tuple(terms), tuple(configs)), at
@@ -331,12 +359,12 @@ def walk_payload(payload: bytes) -> Iterator[Entry | Operation]:
 def decode_entries(payload: bytes) -> list[Entry]:
     """Return the entries of a verified BATCH record, without those that later operations in it delete."""
     entries: list[Entry] = []
-    for each in walk_payload(payload):
-        if isinstance(each, Entry):
-            entries.append(each)
-        elif isinstance(each, Truncate):
-            while entries and entries[-1].index > each.last:
+    for change in walk_payload(payload):
+        if isinstance(change, Entry):
+            entries.append(change)
+        elif isinstance(change, Truncate):
+            while entries and entries[-1].index > change.last:
                 entries.pop()
-        elif isinstance(each, Reset):
+        elif isinstance(change, Reset):
             entries.clear()
     return entries

@@ -5,6 +5,7 @@ All checks come before the first change, so a refusal leaves the directory untou
 
 from __future__ import annotations
 
+import posixpath
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -44,7 +45,8 @@ def encode_seal_record(segment: Segment, summary: Summary) -> bytes:
     """Encode the SEAL record for a segment, as of its end."""
     payload = encode_seal(segment.seal(summary.last))
     last = summary.last.index
-    return encode_record(SEAL, payload, 0, last + 1, last, segment.end, segment.header.salt, segment.chain)[0]
+    record, _ = encode_record(SEAL, payload, 0, last + 1, last, segment.end, segment.header.salt, segment.chain)
+    return record
 
 
 def recover(file_system: IFileSystem, layout: Layout, identity: Identity) -> tuple[LogIndex, bool, list[str]]:
@@ -97,6 +99,11 @@ def leftover_segments(file_system: IFileSystem, layout: Layout) -> list[str]:
 
 
 class _Recovery:
+    """One check of a log directory, and the repairs that follow from it.
+
+    :param grows: whether a running node may write to the log meanwhile.
+    """
+
     def __init__(self, file_system: IFileSystem, layout: Layout, identity: Identity, *, grows: bool = False) -> None:
         self._file_system = file_system
         self._grows = grows
@@ -118,107 +125,150 @@ class _Recovery:
         index = LogIndex(summary_of(segments[0].header))
         index.needed = segments[0].header.last.index
         for segment, following in pairwise(segments):
-            self._load_sealed(index, segment, following, following is segments[-1])
+            self._load_sealed(index, segment, following, may_lack_seal=following is segments[-1])
             index.load(summary_of(following.header))
+
         active = segments[-1]
         index.segments.append(active)
         tail = replay(self._file_system, active, index, grows=self._grows)
         self._check(index, active)
-        unsealed = None if self._unsealed is None else (self._unsealed[0], self._unsealed[2])
+
+        unsealed = None
+        if self._unsealed is not None:
+            unsealed_segment, _, unsealed_tail = self._unsealed
+            unsealed = (unsealed_segment, unsealed_tail)
         return Findings(index, tail, unsealed, tuple(self._obsolete))
 
     def _segments(self) -> list[Segment]:
         """Return the segments of the log, oldest first: the contiguous run that ends with the newest."""
-        found: dict[int, str] = {}
-        exists = self._file_system.exists(self._layout.wal)
-        for name in self._file_system.list(self._layout.wal) if exists else ():
+        paths = self._segment_paths()
+        if not paths:
+            raise StorageCorrupt(self._layout.wal, 0, "all segments of the log are missing", 1)
+
+        segments: list[Segment] = []
+        seq = max(paths)
+        while seq in paths:
+            segments.insert(0, self._open(seq, paths.pop(seq)))
+            seq -= 1
+
+        # Older segments before a gap are left from an interrupted purge. `_check` refuses if the gap was not purged.
+        self._obsolete.extend(path for _, path in sorted(paths.items()))
+        return segments
+
+    def _segment_paths(self) -> dict[int, str]:
+        """Return the paths of all segment files by their sequence numbers, and note temporary files as obsolete."""
+        if not self._file_system.exists(self._layout.wal):
+            return {}
+
+        paths: dict[int, str] = {}
+        for name in self._file_system.list(self._layout.wal):
             path = f"{self._layout.wal}/{name}"
             parsed = parse_name(name)
             if parsed is None:
-                # A preallocated segment that was never used. Any other unknown file is left alone.
+                # A temporary file is a preallocated segment that was never used. Any other unknown file is left alone.
                 if name.endswith(".tmp"):
                     self._obsolete.append(path)
                 continue
-            if parsed[0] in found:
-                raise StorageCorrupt(path, 0, f"there is another segment {parsed[0]}", parsed[1])
-            found[parsed[0]] = path
-        if not found:
-            raise StorageCorrupt(self._layout.wal, 0, "all segments of the log are missing", 1)
-        segments: list[Segment] = []
-        seq = max(found)
-        while seq in found:
-            segments.insert(0, self._open(seq, found.pop(seq)))
-            seq -= 1
-        # Older segments before a gap are left from an interrupted purge. `_check` refuses if the gap was not purged.
-        self._obsolete.extend(path for _, path in sorted(found.items()))
-        return segments
+
+            seq, base = parsed
+            if seq in paths:
+                raise StorageCorrupt(path, 0, f"there is another segment {seq}", base)
+            paths[seq] = path
+        return paths
 
     def _open(self, seq: int, path: str) -> Segment:
+        """Read a segment's header, and check it against the identity, and against the file's name and size."""
+        name = posixpath.basename(path)
         try:
             header = decode_header(self._file_system.read(path, 0, SEGMENT_HEADER))
         except NewerFormat as error:
             raise WrongIdentity(path, "format version", "1", str(error.version)) from None
         except BadSegment as error:
-            raise StorageCorrupt(path, 0, str(error), (parse_name(path.rpartition("/")[2]) or (0, 0))[1]) from None
-        first = header.last.index + 1
+            _, base = parse_name(name) or (0, 0)
+            raise StorageCorrupt(path, 0, str(error), base) from None
+
         mine = self._identity
-        # The first segment is created before the node belongs to a cluster, which may give the node another id.
+        # The first segment is created before the node belongs to a cluster, which may give the node another id. So the
+        # incarnation decides whose segment this is, and the node id only serves for a clearer error.
         if header.incarnation != mine.incarnation:
             if header.node_id != mine.node_id:
                 raise WrongIdentity(path, "node", str(mine.node_id), str(header.node_id))
             raise WrongIdentity(path, "incarnation", mine.incarnation.hex(), header.incarnation.hex())
-        if header.cluster_id != mine.cluster_id and not (seq == 1 and not header.cluster_id):
+        predates_cluster = seq == 1 and not header.cluster_id
+        if header.cluster_id != mine.cluster_id and not predates_cluster:
             raise WrongIdentity(path, "cluster", mine.cluster_id.hex(), header.cluster_id.hex())
-        if path.rpartition("/")[2] != segment_name(header.seq, first):
-            raise StorageCorrupt(
-                path, 0, f"the name is wrong: this is segment {header.seq}, from entry {first} on", first
-            )
+
+        first = header.last.index + 1
+        if name != segment_name(header.seq, first):
+            reason = f"the name is wrong: this is segment {header.seq}, from entry {first} on"
+            raise StorageCorrupt(path, 0, reason, first)
         size = self._file_system.size(path)
         if size != header.size:
             raise StorageCorrupt(path, min(size, header.size), f"it has {size} bytes instead of {header.size}", first)
         return Segment(path, header)
 
-    def _load_sealed(self, index: LogIndex, segment: Segment, following: Segment, newest: bool) -> None:
-        """Add a segment that has a successor. Only its seal is read, if there is one."""
+    def _load_sealed(self, index: LogIndex, segment: Segment, following: Segment, may_lack_seal: bool) -> None:
+        """Add a segment that has a successor to the index. Only its seal is read, if there is one.
+
+        :param may_lack_seal: whether the successor is the newest segment. A crash may then have prevented the seal.
+        """
         base = segment.header.last.index + 1
         last = following.header.last.index
         end = following.header.previous_end
         chain = following.header.chain
+
         try:
             seal, size = read_seal(self._file_system, segment.path, end, segment.header.salt, chain)
         except (BadRecord, BadSegment) as error:
-            if newest and self._never_sealed(index, segment, following):
+            if may_lack_seal and self._load_unsealed(index, segment, following):
                 return
             raise StorageCorrupt(segment.path, end, str(error), base, last) from None
-        ends = last if seal.first <= seal.last else seal.last
-        if (seal.next_seq, seal.last, seal.last_term) != (following.header.seq, ends, following.header.last.term):
+
+        has_entries = seal.first <= seal.last
+        matches_following = (
+            seal.next_seq == following.header.seq
+            and seal.last_term == following.header.last.term
+            and (seal.last == last or not has_entries)
+        )
+        if not matches_following:
             raise StorageCorrupt(segment.path, end, "the seal does not match the next segment", base, last)
+
         segment.apply_seal(seal)
         segment.end = end
         segment.chain = chain
         segment.seal_bytes = size
         index.add_sealed(segment)
 
-    def _never_sealed(self, index: LogIndex, segment: Segment, following: Segment) -> bool:
-        """Replay a segment without a seal, if a crash prevented the seal. Its successor is still empty then."""
+    def _load_unsealed(self, index: LogIndex, segment: Segment, following: Segment) -> bool:
+        """Add a segment to the index by replaying its records, if a crash has prevented its seal.
+
+        :return: False if the successor has records. Those are written after the seal, so the seal is damaged.
+        """
         if not is_blank(self._file_system, following.path, following.header.size):
             return False
+
         index.segments.append(segment)
         tail = replay(self._file_system, segment, index)
-        if (segment.end, segment.chain) != (following.header.previous_end, following.header.chain) or segment.sealed:
+
+        ends_as_expected = (segment.end, segment.chain) == (following.header.previous_end, following.header.chain)
+        if not ends_as_expected or segment.sealed:
             reason = f"its records end at {segment.end}; the next segment says {following.header.previous_end}"
             first = index.last.index + 1
             raise StorageCorrupt(segment.path, segment.end, reason, first, following.header.last.index)
         if index.summary != summary_of(following.header):
             raise StorageCorrupt(following.path, 0, "the header does not match the previous segment", index.last.index)
-        self._unsealed = segment, index.summary, tail
+
+        self._unsealed = (segment, index.summary, tail)
         return True
 
     def _check(self, index: LogIndex, active: Segment) -> None:
         """Check for missing segments."""
-        if active.sealed and not (self._grows and self._has_successor(active)):
-            reason = f"the segment is sealed, but segment {active.header.seq + 1}, which must follow, is missing"
-            raise StorageCorrupt(active.path, active.end, reason, index.last.index + 1)
+        if active.sealed:
+            was_continued = self._grows and self._has_successor(active)
+            if not was_continued:
+                reason = f"the segment is sealed, but segment {active.header.seq + 1}, which must follow, is missing"
+                raise StorageCorrupt(active.path, active.end, reason, index.last.index + 1)
+
         if index.purged.index < index.needed:
             oldest = index.segments[0]
             reason = f"segment {oldest.header.seq - 1}, which must come before, is missing"
@@ -226,8 +276,13 @@ class _Recovery:
 
     def _has_successor(self, segment: Segment) -> bool:
         """Return whether a running node has started a later segment since the directory was listed."""
-        names = map(parse_name, self._file_system.list(self._layout.wal))
-        return any(name is not None and name[0] > segment.header.seq for name in names)
+        for name in self._file_system.list(self._layout.wal):
+            parsed = parse_name(name)
+            if parsed is not None:
+                seq, _ = parsed
+                if seq > segment.header.seq:
+                    return True
+        return False
 
     # Repairs
 
@@ -235,20 +290,24 @@ class _Recovery:
         """Make the log durable as it was found, and delete leftovers of a crash. Each step may be interrupted."""
         self._file_system.sync_dir(self._layout.directory)
         self._file_system.sync_dir(self._layout.wal)
+
         if self._unsealed is not None:
             self._finish_seal(*self._unsealed)
         elif len(index.segments) > 1 and tail.last_record is None:
+            # The newest segment has no records, so the last write was the seal of the one before.
             before = index.segments[-2]
             self._rewrite(before.path, before.end, before.seal_bytes)
+
         if tail.torn_end:
             copied = self._set_aside(active, tail.torn_end)
+            about_copy = "a copy is in quarantine" if copied else "and there is no space for a copy"
             self._warnings.append(
                 f"{active.path}: dropped an unfinished record at offset {active.end}, {tail.torn_end - active.end} "
-                f"bytes, after entry {index.last.index}; it was never acknowledged, "
-                + ("a copy is in quarantine" if copied else "and there is no space for a copy")
+                f"bytes, after entry {index.last.index}; it was never acknowledged, {about_copy}"
             )
         if tail.last_record is not None:
             self._rewrite(active.path, *tail.last_record)
+
         for path in self._obsolete:
             self._file_system.remove(path)
         if self._obsolete:
@@ -267,6 +326,7 @@ class _Recovery:
             file.write(offset, data)
 
     def _finish_seal(self, segment: Segment, summary: Summary, tail: Tail) -> None:
+        """Write the seal that a crash has prevented, in place of any remains of the first attempt."""
         if tail.last_record is not None:
             self._rewrite(segment.path, *tail.last_record)
         if tail.torn_end:
@@ -282,20 +342,22 @@ class _Recovery:
         data = self._file_system.read(segment.path, segment.end, end - segment.end)
         copied = True
         try:
-            self._copy(segment, data)
+            self._copy_to_quarantine(segment, data)
         except StorageFull:
             copied = False
         self._write(segment.path, segment.end, bytes(len(data)))
         return copied
 
-    def _copy(self, segment: Segment, data: bytes) -> None:
+    def _copy_to_quarantine(self, segment: Segment, data: bytes) -> None:
         self._file_system.mkdir(self._layout.quarantine)
         self._file_system.sync_dir(self._layout.directory)
-        prefix = f"{segment.path.rpartition('/')[2]}-at-{segment.end}-"
+
+        prefix = f"{posixpath.basename(segment.path)}-at-{segment.end}-"
         taken = set(self._file_system.list(self._layout.quarantine))
         number = 1
         while prefix + str(number) in taken:
             number += 1
+
         file = self._file_system.create(f"{self._layout.quarantine}/{prefix}{number}")
         try:
             with synced(file):

@@ -51,7 +51,8 @@ class RunIdRecord:
 
         If one slot is unreadable, the count skips the run that it may have held, whose id is unknown.
         """
-        run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped=0 if self.both_readable else 1)
+        skipped = 0 if self.both_readable else 1
+        run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped)
         return replace(self, number=self.number + 1, run_id=run_id, both_readable=True)
 
 
@@ -71,11 +72,15 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
     path = f"{directory}/{RUN_IDS_NAME}"
     if not file_system.exists(path):
         raise StorageCorrupt(path, 0, "the file with the run ids of this data directory is missing")
+
     data = file_system.read(path, 0, 2 * _SLOT_BYTES)
-    found = [record for at in (0, _SLOT_BYTES) if (record := _decode(data[at : at + _SLOT_BYTES])) is not None]
-    if not found:
+    slots = [_decode(data[:_SLOT_BYTES]), _decode(data[_SLOT_BYTES:])]
+    readable = [record for record in slots if record is not None]
+    if not readable:
         raise StorageCorrupt(path, 0, "both copies of the run ids are damaged")
-    return replace(max(found, key=lambda record: record.number), both_readable=len(found) == 2)
+
+    newest = max(readable, key=lambda record: record.number)
+    return replace(newest, both_readable=len(readable) == 2)
 
 
 class RunIdFile:
@@ -122,7 +127,9 @@ def _write(file: IFile, record: RunIdRecord) -> None:
     body = dumps(structs.asdict(_Slot(record.number, *record.run_id, known)))
     head = _HEAD.pack(_MAGIC, _VERSION, 0, len(body), crc32(body, _VERSION))
     assert len(head) + len(body) <= _SLOT_BYTES
-    file.write(record.number % 2 * _SLOT_BYTES, head + body)
+
+    slot = record.number % 2
+    file.write(slot * _SLOT_BYTES, head + body)
 
 
 def _decode(slot: bytes) -> RunIdRecord | None:
@@ -133,6 +140,7 @@ def _decode(slot: bytes) -> RunIdRecord | None:
     body = slot[_HEAD.size : _HEAD.size + length]
     if (magic, version, reserved) != (_MAGIC, _VERSION, 0) or crc32(body, version) != check:
         return None
+
     try:
         found = validate(loads(body), _Slot)
     except ValueError:

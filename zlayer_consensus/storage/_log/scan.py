@@ -23,6 +23,7 @@ from .record import (
     decode_operations,
     mark_position,
     parse_header,
+    whole_sectors,
 )
 from .segment import SEGMENT_HEADER, Seal, Segment, decode_seal
 
@@ -65,13 +66,16 @@ class Window:
         at = offset - self._start
         if at < 0 or at + size > len(self._data):
             wanted = min(max(size, self._chunk_bytes), self._size - offset)
-            self._start, self._data, at = offset, self._file_system.read(self._path, offset, wanted), 0
+            self._data = self._file_system.read(self._path, offset, wanted)
+            self._start = offset
+            at = 0
         return self._data[at : at + size]
 
     def renew(self, offset: int) -> bool:
         """Read the current chunk again from ``offset`` on; return whether the contents have changed."""
         before = self._data[offset - self._start :]
-        self._start, self._data = offset, self._file_system.read(self._path, offset, len(before))
+        self._data = self._file_system.read(self._path, offset, len(before))
+        self._start = offset
         return self._data != before
 
     def written_end(self, offset: int) -> int:
@@ -81,8 +85,9 @@ class Window:
         for at in range(offset, self._size, self._chunk_bytes):
             chunk = self._file_system.read(self._path, at, min(self._chunk_bytes, self._size - at))
             # Most chunks are all zeros, and comparing them is much faster than stripping.
-            if chunk != (zeros if len(chunk) == self._chunk_bytes else zeros[: len(chunk)]):
-                end = at + -(-len(chunk.rstrip(b"\0")) // SECTOR) * SECTOR
+            if not zeros.startswith(chunk):
+                written = len(chunk.rstrip(b"\0"))
+                end = at + whole_sectors(written)
         return end
 
 
@@ -121,7 +126,7 @@ def next_header(window: Window, start: int, end: int, salt: int) -> RecordHeader
         sector = window.get(at, SECTOR)
         if not sector:
             break  # the file is too short
-        if sector[0]:
+        if sector[0]:  # no header starts with a zero
             with suppress(BadRecord):
                 return parse_header(sector, at, salt)
     return None
@@ -146,16 +151,16 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
         if found is None:
             if _skip_to_mark(window, segment):
                 continue
-            torn_end = window.written_end(at)
-            if torn_end == at:
-                torn_end = 0
-            elif grows and window.renew(at):
-                continue
-            else:
-                _refuse_if_proven(window, segment, index, torn_end)
-            return Tail(last_record, closed, torn_end)
+            written_end = window.written_end(at)
+            if written_end == at:
+                return Tail(last_record, closed, 0)  # only zeros follow
+            if grows and window.renew(at):
+                continue  # the node has written more since this part was read
+            _refuse_if_later_record(window, segment, index, written_end)
+            return Tail(last_record, closed, written_end)
+
         header, payload = found
-        _take(segment, index, header, payload)
+        _apply_record(segment, index, header, payload)
         last_record = (at, header.size)
         closed = header.type != BATCH
         if header.type == SEAL:
@@ -166,8 +171,9 @@ def replay(file_system: IFileSystem, segment: Segment, index: LogIndex, *, grows
     return Tail(last_record, closed, 0)
 
 
-def _corrupt(segment: Segment, reason: str, first: int, last: int | None = None, offset: int = -1) -> StorageCorrupt:
-    return StorageCorrupt(segment.path, segment.end if offset < 0 else offset, reason, first, last)
+def _corrupt(segment: Segment, reason: str, first: int, last: int | None = None) -> StorageCorrupt:
+    """Return the error for damage at the point up to which a segment was replayed."""
+    return StorageCorrupt(segment.path, segment.end, reason, first, last)
 
 
 def _at_risk(index: LogIndex) -> int:
@@ -182,16 +188,19 @@ def _next_record(window: Window, segment: Segment, index: LogIndex) -> tuple[Rec
     sector = window.get(at, SECTOR)
     if sector == _ZERO_SECTOR:
         return None
+
     try:
         header = parse_header(sector, at, salt)
     except BadRecord as error:
         raise _corrupt(segment, str(error), _at_risk(index)) from None
     if at + header.size > segment.header.size:
         raise _corrupt(segment, "the record extends past the end of its segment", header.first, header.last)
+
     record = window.get(at, header.size)
     try:
         return header, check_record(header, record, salt, segment.chain)
     except BadRecord as error:
+        # A complete record has no sector of zeros. So if there is one, the write was not finished.
         for start in range(SECTOR, header.size, SECTOR):
             if record[start : start + SECTOR] == _ZERO_SECTOR:
                 return None
@@ -201,44 +210,56 @@ def _next_record(window: Window, segment: Segment, index: LogIndex) -> tuple[Rec
 def _skip_to_mark(window: Window, segment: Segment) -> bool:
     """Move the segment's end to the next page if there is a MARK, with only zeros before it."""
     end = segment.end
-    position = mark_position(segment.end)
-    salt = segment.header.salt
-    if position == end or position >= segment.header.size or any(window.get(end, position - end)):
+    position = mark_position(end)
+    if position == end or position >= segment.header.size:
         return False
-    if not is_mark(window, position, salt, segment.chain):
+    if any(window.get(end, position - end)):
         return False
+    if not is_mark(window, position, segment.header.salt, segment.chain):
+        return False
+
     segment.end = position
     return True
 
 
-def _refuse_if_proven(window: Window, segment: Segment, index: LogIndex, end: int) -> None:
-    """Raise if a later record proves damage: a record is written only after the one before it is durable."""
+def _refuse_if_later_record(window: Window, segment: Segment, index: LogIndex, end: int) -> None:
+    """Check that the incomplete record at the segment's end is the last one before the offset ``end``.
+
+    A record is written only after the one before it is durable. So a later record proves that this one was damaged.
+
+    :raises StorageCorrupt: if there is a later record.
+    """
     later = next_header(window, segment.end + SECTOR, end, segment.header.salt)
     if later is None:
         return
+
     reason = f"a durable record is damaged: a later one, at offset {later.position}, is intact"
     first = _at_risk(index)
     try:
         damaged = parse_header(window.get(segment.end, SECTOR), segment.end, segment.header.salt)
     except BadRecord:
-        raise _corrupt(segment, reason, first, later.first - 1 if later.first > first else None) from None
+        last = later.first - 1 if later.first > first else None
+        raise _corrupt(segment, reason, first, last) from None
     raise _corrupt(segment, reason, damaged.first, damaged.last)
 
 
-def _take(segment: Segment, index: LogIndex, header: RecordHeader, payload: bytes) -> None:
+def _apply_record(segment: Segment, index: LogIndex, header: RecordHeader, payload: bytes) -> None:
+    """Apply the operations of a verified record to the index, and check that they agree with the record's header."""
     if header.type != BATCH:
         # The caller checks a SEAL against the next segment.
         if header.type != SEAL and payload:
             raise _corrupt(segment, "an empty record has a payload", header.first, header.last)
         return
+
     try:
         operations = decode_operations(payload)
-        count = sum(op.last - op.first + 1 for op in operations if isinstance(op, Batch))
+        count = sum(each.last - each.first + 1 for each in operations if isinstance(each, Batch))
         if count != header.entries:
             raise BadRecord(f"the record has {count} entries instead of {header.entries}")
         index.apply(operations, segment.end)
     except (BadRecord, BrokenRule) as error:
         raise _corrupt(segment, str(error), header.first, header.last) from None
+
     if header.last != index.last.index:
         reason = f"the record's header ends the log at {header.last}, its contents at {index.last.index}"
         raise _corrupt(segment, reason, header.first, header.last)
@@ -265,15 +286,16 @@ def walk_entries(file_system: IFileSystem, index: LogIndex, first: int, last: in
     :raises StorageCorrupt: if a record is damaged.
     """
     window: Window | None = None
-    read = None
+    segment_in_window = None
     while first <= last:
         segment = index.find(first)
         if segment is None:
             raise LookupError(f"entry {first} is not in the log")
         offset, limit = segment.locate(first)
         limit = min(limit, last)
-        if window is None or read is not segment:
-            read = segment
+
+        if window is None or segment_in_window is not segment:
+            segment_in_window = segment
             window = Window(file_system, segment.path, segment.header.size, _READ_WINDOW)
         yield from _walk(window, segment, offset, first, limit)
         first = limit + 1
@@ -286,19 +308,21 @@ def _walk(window: Window, segment: Segment, offset: int, first: int, last: int) 
     expected = first
     while expected <= last:
         if offset < SEGMENT_HEADER or offset + SECTOR > size:
-            raise _corrupt(segment, f"entry {expected} is missing", expected, last, offset)
+            raise StorageCorrupt(segment.path, offset, f"entry {expected} is missing", expected, last)
+
         sector = window.get(offset, SECTOR)
         if sector == _ZERO_SECTOR and offset != mark_position(offset):
-            offset = mark_position(offset)
+            offset = mark_position(offset)  # skip the gap before a MARK
             continue
+
         try:
             header = parse_header(sector.ljust(SECTOR, b"\0"), offset, salt)
             if header.type == BATCH and header.entries and header.last >= expected:
                 payload = check_record(header, window.get(offset, header.size), salt, None)
                 for entry in decode_entries(payload):
-                    if entry.index == expected <= last:
+                    if entry.index == expected and expected <= last:
                         expected += 1
                         yield entry
         except BadRecord as error:
-            raise _corrupt(segment, str(error), expected, last, offset) from None
+            raise StorageCorrupt(segment.path, offset, str(error), expected, last) from None
         offset += header.size

@@ -101,17 +101,30 @@ def segment_name(seq: int, base: int) -> str:
 def parse_name(name: str) -> tuple[int, int] | None:
     """Return the sequence number and base index in a segment's file name, or None if it is not such a name."""
     found = _NAME.fullmatch(name)
-    return (int(found[1], 16), int(found[2])) if found else None
+    if found is None:
+        return None
+    return int(found[1], 16), int(found[2])
 
 
 def encode_header(header: SegmentHeader) -> bytes:
     """Encode a segment's header, :data:`SEGMENT_HEADER` bytes."""
-    h = header
     fields = _FIELDS.pack(
-        h.cluster_id.ljust(16, b"\0"), h.node_id, h.incarnation, h.seq, h.size, h.salt, h.chain, h.previous_end,
-        *h.last, *h.purged, *h.state, h.committed,
-    )  # fmt: skip
+        header.cluster_id.ljust(16, b"\0"),
+        header.node_id,
+        header.incarnation,
+        header.seq,
+        header.size,
+        header.salt,
+        header.chain,
+        header.previous_end,
+        *header.last,
+        *header.purged,
+        *header.state,
+        header.committed,
+    )
     body = fields.ljust(SEGMENT_HEADER - _PREAMBLE.size, b"\0")
+
+    # The checksum covers the whole header, with 0 in the place of the checksum itself.
     check = crc32(body, crc32(_PREAMBLE.pack(_MAGIC, FORMAT_VERSION, _CRC32, 0, 0)))
     return _PREAMBLE.pack(_MAGIC, FORMAT_VERSION, _CRC32, 0, check) + body
 
@@ -131,23 +144,45 @@ def decode_header(data: bytes) -> SegmentHeader:
         raise NewerFormat(version)
     if (magic, version, algorithm, flags) != (_MAGIC, FORMAT_VERSION, _CRC32, 0):
         raise BadSegment("it is not a segment of this format")
+
     values = _FIELDS.unpack_from(data, _PREAMBLE.size)
     cluster_id, node_id, incarnation, seq, size, salt, chain, previous_end = values[:8]
-    last = LogId(*values[8:10])
-    purged = LogId(*values[10:12])
+    if not any(cluster_id):
+        cluster_id = b""  # the node did not belong to a cluster yet
     return SegmentHeader(
-        cluster_id if any(cluster_id) else b"", node_id, incarnation, seq, size, salt, chain, previous_end,
-        last, purged, HardState(*values[12:15]), values[15],
-    )  # fmt: skip
+        cluster_id=cluster_id,
+        node_id=node_id,
+        incarnation=incarnation,
+        seq=seq,
+        size=size,
+        salt=salt,
+        chain=chain,
+        previous_end=previous_end,
+        last=LogId(*values[8:10]),
+        purged=LogId(*values[10:12]),
+        state=HardState(*values[12:15]),
+        committed=values[15],
+    )
 
 
 def encode_seal(seal: Seal) -> bytes:
     """Encode a SEAL record's payload."""
+    count = seal.last - seal.first + 1
     head = _SEAL.pack(
-        seal.next_seq, seal.last - seal.first + 1, seal.floor, seal.first, seal.last, seal.last_term,
-        len(seal.points), len(seal.terms), len(seal.configs),
-    )  # fmt: skip
-    numbers = [n for pair in (*seal.points, *seal.terms) for n in pair]
+        seal.next_seq,
+        count,
+        seal.floor,
+        seal.first,
+        seal.last,
+        seal.last_term,
+        len(seal.points),
+        len(seal.terms),
+        len(seal.configs),
+    )
+
+    numbers: list[int] = []
+    for pair in seal.points + seal.terms:
+        numbers.extend(pair)
     numbers.extend(seal.configs)
     return head + struct.pack(f"<{len(numbers)}Q", *numbers)
 
@@ -166,9 +201,12 @@ def decode_seal(payload: bytes) -> Seal:
         raise BadSegment("the seal has the wrong length")
     if count != last - first + 1:
         raise BadSegment(f"the seal counts {count} entries from {first} to {last}")
+
+    # Each point and each run of a term is a pair of numbers. The indexes of the CONFIG entries follow the pairs.
     numbers = struct.unpack_from(f"<{total}Q", payload, _SEAL.size)
-    paired = tuple(zip(numbers[0 : 2 * pairs : 2], numbers[1 : 2 * pairs : 2], strict=True))
-    return Seal(next_seq, floor, first, last, last_term, paired[:points], paired[points:], numbers[2 * pairs :])
+    pairs_end = 2 * pairs
+    paired = tuple((numbers[at], numbers[at + 1]) for at in range(0, pairs_end, 2))
+    return Seal(next_seq, floor, first, last, last_term, paired[:points], paired[points:], numbers[pairs_end:])
 
 
 def seal_bound(points: int, terms: int, configs: int) -> int:
@@ -190,6 +228,7 @@ class Segment:
         self.first = header.last.index + 1
         self.last = header.last.index
         self.floor = header.last.index
+        """The entries of earlier segments count only up to this index, because this segment has removed the others."""
         self.end = SEGMENT_HEADER
         """The offset for the next record; in a sealed segment, the offset of the seal."""
         self.seal_bytes = 0
@@ -199,6 +238,7 @@ class Segment:
         self._point_indexes = array("Q")
         self._point_offsets = array("Q")
         self._point_due = SEGMENT_HEADER
+        """The first batch at or after this offset becomes the next point of the sparse index."""
 
     def cut(self, last: int) -> None:
         """Remove the entries after ``last``, starting from the end."""
@@ -222,11 +262,12 @@ class Segment:
 
     def add(self, batch: Batch, offset: int) -> None:
         """Add the entries of a record at ``offset``."""
-        for run in batch.terms:
-            if not self.terms or self.terms[-1][1] != run[1]:
-                self.terms.append(run)
+        for first, term in batch.terms:
+            if not self.terms or self.terms[-1][1] != term:
+                self.terms.append((first, term))
         self.configs += batch.configs
         self.last = batch.last
+
         if offset >= self._point_due:
             self._point_indexes.append(batch.first)
             self._point_offsets.append(offset)
@@ -236,7 +277,10 @@ class Segment:
         """Return the offset from which to read to find an entry, and the last index that can be found from there."""
         at = bisect_right(self._point_indexes, index) - 1
         following = at + 1
-        limit = self._point_indexes[following] - 1 if following < len(self._point_indexes) else self.last
+        if following < len(self._point_indexes):
+            limit = self._point_indexes[following] - 1
+        else:
+            limit = self.last
         return self._point_offsets[at], limit
 
     def tail_start(self, size: int) -> int:
@@ -252,16 +296,24 @@ class Segment:
 
     def seal(self, last: LogId) -> Seal:
         """Return the seal for the current state of the segment."""
-        points = tuple(zip(self._point_indexes, self._point_offsets, strict=True))
         return Seal(
-            self.header.seq + 1, self.floor, self.first, self.last, last.term, points,
-            tuple(self.terms), tuple(self.configs),
-        )  # fmt: skip
+            next_seq=self.header.seq + 1,
+            floor=self.floor,
+            first=self.first,
+            last=self.last,
+            last_term=last.term,
+            points=tuple(zip(self._point_indexes, self._point_offsets, strict=True)),
+            terms=tuple(self.terms),
+            configs=tuple(self.configs),
+        )
 
     def apply_seal(self, seal: Seal) -> None:
         """Set this segment's state from its seal."""
         self.sealed = True
-        self.floor, self.first, self.last = seal.floor, seal.first, seal.last
-        self.terms, self.configs = list(seal.terms), list(seal.configs)
+        self.floor = seal.floor
+        self.first = seal.first
+        self.last = seal.last
+        self.terms = list(seal.terms)
+        self.configs = list(seal.configs)
         self._point_indexes = array("Q", [index for index, _ in seal.points])
         self._point_offsets = array("Q", [offset for _, offset in seal.points])

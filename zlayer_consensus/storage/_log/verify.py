@@ -32,6 +32,7 @@ def full_replay(
     active = Segment(path, segment)
     index.segments.append(active)
     tail = replay(files, active, index, grows=True)
+
     if following is not None:
         _check_link(active, index, tail, following)
         _check_seal(files, active, index)
@@ -41,18 +42,24 @@ def full_replay(
 def _check_link(segment: Segment, index: LogIndex, tail: Tail, following: SegmentHeader) -> None:
     """Check that a segment that was just replayed is sealed, and that the next segment continues it."""
     if not segment.sealed:
-        reason = "a record was never finished, and a later segment exists" if tail.torn_end else "the seal is missing"
+        if tail.torn_end:
+            reason = "a record was never finished, and a later segment exists"
+        else:
+            reason = "the seal is missing"
         raise StorageCorrupt(segment.path, segment.end, reason, index.last.index + 1)
-    entries = segment.header.last.index + 1
+
+    first = segment.header.last.index + 1
     if (segment.end, segment.chain) != (following.previous_end, following.chain):
         reason = f"its records end at {segment.end}; the next segment says {following.previous_end}"
-        raise StorageCorrupt(segment.path, segment.end, reason, entries, following.last.index)
-    ended = index.summary
-    if ended.last.term < 0:  # the last entry was purged with its segment; the header still knows its term
-        ended = ended._replace(last=following.last)
-    if ended != summary_of(following):
+        raise StorageCorrupt(segment.path, segment.end, reason, first, following.last.index)
+
+    replayed = index.summary
+    if replayed.last.term < 0:
+        # The last entry's term is unknown, because its segment was purged. The next header still has it.
+        replayed = replayed._replace(last=following.last)
+    if replayed != summary_of(following):
         reason = "its records do not lead to the state in the next segment's header"
-        raise StorageCorrupt(segment.path, segment.end, reason, entries, following.last.index)
+        raise StorageCorrupt(segment.path, segment.end, reason, first, following.last.index)
 
 
 def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
@@ -63,11 +70,14 @@ def _check_seal(files: IFileSystem, segment: Segment, index: LogIndex) -> None:
         seal, size = read_seal(files, segment.path, at, salt, segment.chain)
     except (BadRecord, BadSegment) as error:
         raise StorageCorrupt(segment.path, at, str(error), segment.header.last.index + 1) from None
-    found = segment.seal(index.last)
-    wrong = [name for name, said, is_so in zip(Seal._fields, seal, found, strict=True) if said != is_so]
-    if wrong and not (wrong == ["last_term"] and index.last.term < 0):
+
+    expected = segment.seal(index.last)
+    wrong = [name for name in Seal._fields if getattr(seal, name) != getattr(expected, name)]
+    only_term_is_unknown = wrong == ["last_term"] and index.last.term < 0
+    if wrong and not only_term_is_unknown:
         reason = f"the seal does not match the records: {', '.join(wrong)}"
         raise StorageCorrupt(segment.path, at, reason, seal.first, seal.last)
+
     behind = next_written(files, segment.path, at + size, segment.header.size)
     if behind is not None:
         # No entry is lost, but this software never writes there.
