@@ -3,7 +3,7 @@
 - ``_interfaces``, ``_verified``: the contracts, and the check of a state machine against them.
 - ``_log``, ``_snapshots``, ``_consistency``, ``_pairs``: the two stores, and whether they belong together.
 - ``_function_machine``: a state machine made of a state and a function.
-- ``_own_stores``: the marks in a data directory whose node has stores of the user's own.
+- ``_own_stores``: the marker files that record that a node uses custom stores.
 - ``_offline``, ``_history``: tools for stopped nodes, and the data for a replay.
 - ``_files``, ``_memory_files``, ``_file_operations``, ``_executor``: file systems, and where their blocking calls run.
 """

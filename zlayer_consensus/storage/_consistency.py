@@ -21,7 +21,8 @@ def check_node(identity: Identity, node_id: int, name: str, path: str = "the log
     :raises WrongIdentity: if the directory belongs to another node.
     """
     known = identity.name
-    if name and known and name != known and is_default_name(name) == is_default_name(known):
+    names_differ = name and known and name != known
+    if names_differ and is_default_name(name) == is_default_name(known):
         raise WrongIdentity(path, "node", name, f"{known} (id {identity.node_id})")
     if not identity.cluster_id and identity.node_id != node_id:
         raise WrongIdentity(path, "node", str(node_id), str(identity.node_id))
@@ -42,16 +43,20 @@ def log_needs_reset(start: RecoveredState, manifest: Manifest | None, log: str =
             reason = f"it begins after {start.purged}, and there is no snapshot of what was before"
             raise StorageCorrupt(log, 0, reason, 1, start.purged.index)
         return False
+
     last = manifest.point.last
     if start.purged.index > last.index:
         reason = f"it begins after {start.purged}, but the newest snapshot ends at {last}"
         raise StorageCorrupt(log, 0, reason, last.index + 1, start.purged.index)
+
     if start.last.index < last.index:
         problem = f"it ends at {start.last}, before the node's own snapshot at {last}"
     elif _term_at(start, last.index) != last.term:
         problem = f"its entry {last.index} is of term {_term_at(start, last.index)}, the snapshot's is of {last.term}"
     else:
         return False
+
+    # The log does not have the snapshot's last entry. That is possible only if the snapshot came from a leader.
     if not manifest.installed:
         raise StorageCorrupt(log, 0, problem, start.purged.index + 1, max(start.last.index, last.index))
     return True
@@ -72,17 +77,29 @@ def check_owner(identity: Identity, manifest: Manifest | None, configs: Iterable
     last = manifest.point.last
     saved = manifest.point.membership
     path = f"snap/{last.index}-{last.term}"
-    if (member := saved.members.get(identity.node_id)) is None:
-        for entry in configs:
-            logged = Membership.decode(entry.payload)
-            if not (_may_follow(saved, logged) if entry.index <= last.index else _may_follow(logged, saved)):
-                raise WrongIdentity(path, "cluster", f"the members that entry {entry.index} of the log has", "others")
-    elif member.incarnation != identity.incarnation:
-        raise WrongIdentity(path, "incarnation", identity.incarnation.hex(), member.incarnation.hex())
+
+    member = saved.members.get(identity.node_id)
+    if member is not None:
+        if member.incarnation != identity.incarnation:
+            raise WrongIdentity(path, "incarnation", identity.incarnation.hex(), member.incarnation.hex())
+        return
+
+    for entry in configs:
+        logged = Membership.decode(entry.payload)
+        if entry.index <= last.index:
+            is_same_cluster = _may_follow(saved, logged)
+        else:
+            is_same_cluster = _may_follow(logged, saved)
+        if not is_same_cluster:
+            raise WrongIdentity(path, "cluster", f"the members that entry {entry.index} of the log has", "others")
 
 
 def _may_follow(later: Membership, earlier: Membership) -> bool:
-    """Return whether one cluster can have had both. A member keeps its incarnation until its id gets a tombstone."""
+    """Return whether one cluster can have had the configuration ``earlier``, and then ``later``.
+
+    Each earlier member must either still be there with the same incarnation, or have been removed, which leaves a
+    tombstone for its id.
+    """
     incarnations = {node_id: member.incarnation for node_id, member in later.members.items()}
     return all(
         node_id in later.tombstones or incarnations.get(node_id) == member.incarnation
@@ -94,4 +111,5 @@ def _term_at(start: RecoveredState, index: int) -> int:
     if index == start.purged.index:
         return start.purged.term
     firsts = [first for first, _ in start.terms]
-    return start.terms[bisect_right(firsts, index) - 1][1]
+    _, term = start.terms[bisect_right(firsts, index) - 1]
+    return term

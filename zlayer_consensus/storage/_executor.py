@@ -66,16 +66,20 @@ class ThreadExecutor:
         """
         if self._stopped:
             raise RuntimeError("the executor was stopped")
+
         if not self._started:
-            # Not created earlier: twistd forks after it has made the service, and since Python 3.13 a Thread object
-            # from before a fork cannot be started. It is a daemon thread, so that a hanging disk cannot block the exit.
+            # The thread cannot be created earlier: twistd forks after it has made the service, and since Python 3.13 a
+            # Thread object from before a fork cannot be started. It is a daemon thread, so that a hanging disk cannot
+            # block the exit.
             try:
                 Thread(target=self._work, name=self._name, daemon=True).start()
             except RuntimeError:
                 if main_thread().is_alive():
                     raise
-                return maybeDeferred(call, *args)  # early releases of Python 3.12 start no thread while a program ends
+                # Early releases of Python 3.12 refuse to start a thread while the program is ending.
+                return maybeDeferred(call, *args)
             self._started = True
+
         done: Deferred[_T] = Deferred()
         self._calls.put((call, args, done))
         return done
@@ -94,6 +98,8 @@ class ThreadExecutor:
         if self._stopped or not self._started:
             self._stopped = True
             return succeed(None)
+
+        # Calls run in order, so this one ends after all others.
         last = self.run(_nothing)
         self._stopped = True
         self._calls.put(None)

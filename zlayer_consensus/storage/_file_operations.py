@@ -22,7 +22,7 @@ def synced(file: IFile) -> Iterator[IFile]:
 
 @contextmanager
 def closed_on_error(file: IFile) -> Iterator[None]:
-    """Close a file if the block fails before it has an owner."""
+    """Close a file if the block raises an exception. Otherwise the file stays open, for its next owner."""
     try:
         yield
     except Exception:
@@ -52,7 +52,7 @@ def remove_tree(files: IFileSystem, path: str) -> None:
     try:
         names = files.list(path)
     except StorageFailed:
-        names = []  # it is a file; in any other case, the deletion fails
+        names = []  # the path is a file; if the error had another cause, the removal below fails as well
     for name in names:
         remove_tree(files, f"{path}/{name}")
     files.remove(path)

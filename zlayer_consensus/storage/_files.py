@@ -176,7 +176,10 @@ def _open(path: str, flags: int) -> int:
     try:
         fd = os.open(path, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     except OSError as error:
-        raise (_not_regular_file() if error.errno == errno.ENXIO else error) from None
+        if error.errno == errno.ENXIO:
+            raise _not_regular_file() from None
+        raise error from None
+
     mode = os.fstat(fd).st_mode
     # For a directory, the read that follows fails with a clearer error.
     if stat.S_ISREG(mode) or stat.S_ISDIR(mode):
@@ -197,12 +200,13 @@ def _write_all(fd: int, data: bytes, offset: int) -> None:
     written = os.pwrite(fd, data, offset)
     if written == len(data):
         return
+
     rest = memoryview(data)
     while True:
         if written == 0:
             raise OSError(errno.EIO, "a write took no bytes")
         rest = rest[written:]
-        offset = offset + written
+        offset += written
         if not rest:
             return
         written = os.pwrite(fd, rest, offset)
@@ -235,24 +239,26 @@ class _RealFile:
 
     def resize(self, size: int) -> None:
         with _translated("resize", self.path):
-            former = os.fstat(self._fd).st_size
-            if size <= former:
+            old_size = os.fstat(self._fd).st_size
+            if size <= old_size:
                 os.ftruncate(self._fd, size)
                 return
+
             try:
-                self._extend(former, size - former)
+                self._extend(old_size, size - old_size)
             except OSError:
-                os.ftruncate(self._fd, former)
+                os.ftruncate(self._fd, old_size)
                 raise
 
     def _extend(self, end: int, size: int) -> None:
-        try:
-            if _allocate is not None:
+        """Allocate ``size`` bytes at the file's ``end``. If the system cannot reserve space, write zeros instead."""
+        if _allocate is not None:
+            try:
                 _allocate(self._fd, end, size)
                 return
-        except OSError as error:
-            if error.errno not in _UNSUPPORTED:
-                raise
+            except OSError as error:
+                if error.errno not in _UNSUPPORTED:
+                    raise
         _write_zeros(self._fd, end, size)
 
     def sync(self) -> None:
@@ -280,17 +286,19 @@ class _RealLock:
         _held_locks.add(self)
 
     def release(self) -> None:
-        if self._fd >= 0:
-            _held_locks.discard(self)
-            fd = self._fd
-            self._fd = -1
-            try:
-                # A forked child shares the lock. Closing alone would leave it to the child, and if the child unlocked
-                # it, the parent would lose it.
-                if os.getpid() == self._owner:
-                    fcntl.flock(fd, fcntl.LOCK_UN)
-            finally:
-                os.close(fd)
+        if self._fd < 0:
+            return
+        _held_locks.discard(self)
+        fd = self._fd
+        self._fd = -1
+
+        try:
+            # A forked child shares the lock with its parent. The parent has to unlock it, because closing alone would
+            # leave it to the child. The child must only close it, because unlocking would take it from the parent.
+            if os.getpid() == self._owner:
+                fcntl.flock(fd, fcntl.LOCK_UN)
+        finally:
+            os.close(fd)
 
 
 _held_locks: set[_RealLock] = set()
@@ -379,11 +387,16 @@ class RealFileSystem:
                 data = os.pread(fd, size, offset)
                 if len(data) == size or not data:
                     return data
+
+                # A short read does not always mean that the file ends there. Only an empty one does.
                 chunks = [data]
-                got = len(data)
-                while got < size and (data := os.pread(fd, size - got, offset + got)):
+                bytes_read = len(data)
+                while bytes_read < size:
+                    data = os.pread(fd, size - bytes_read, offset + bytes_read)
+                    if not data:
+                        break
                     chunks.append(data)
-                    got += len(data)
+                    bytes_read += len(data)
                 return b"".join(chunks)
             finally:
                 os.close(fd)
@@ -459,12 +472,17 @@ class RealFileSystem:
             except OSError:
                 os.close(fd)
                 raise
+
             os.ftruncate(fd, 0)
             _write_all(fd, f"{os.getpid()}\n".encode("ascii"), 0)
             return _RealLock(fd)
 
 
 def directory_on(file_system: IFileSystem, directory: str | os.PathLike[str]) -> str:
-    """Return the path of a store's directory. A real one is absolute, since the program may call ``os.chdir``."""
-    path = Path(directory).absolute() if isinstance(file_system, RealFileSystem) else directory
-    return os.fspath(path).rstrip("/") or "/"
+    """Return the path of a store's directory, without a trailing slash.
+
+    On the real file system the path is made absolute, since the program may call ``os.chdir`` later.
+    """
+    if isinstance(file_system, RealFileSystem):
+        directory = Path(directory).absolute()
+    return os.fspath(directory).rstrip("/") or "/"

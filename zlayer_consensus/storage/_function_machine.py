@@ -56,12 +56,14 @@ class FunctionStateMachine:
                 f"apply changes the state in place, and {type(initial_state).__qualname__} cannot be changed: "
                 "wrap it in a dict, a list or a class"
             )
+
         self._takes_context = _takes_context(apply)
         self._function = apply
         self._arguments = (copy.deepcopy(initial_state), apply)
         self._named = {"state_type": state_type}
         if next_timer is not None or on_timer is not None:
             self._add_timers(next_timer, on_timer)
+
         self._codec = _state_codec(initial_state, state_type)
         self.state_shape = self._codec.shape
         self.cluster_shape: Shape | None = None
@@ -117,7 +119,7 @@ class FunctionStateMachine:
         return iter([chunk for chunk in self.snapshot_steps() if chunk])
 
     def capture(self, *, checks: bool) -> Capture:
-        """Return a capture of the state that is yet to be taken. One for a snapshot needs ``checks``.
+        """Return a new capture of the state; the caller runs its ``take``. A capture for a snapshot needs ``checks``.
 
         :meta private:
         """
@@ -150,27 +152,41 @@ class FunctionStateMachine:
 
 
 def _state_codec(initial_state: Any, state_type: Any) -> StateCodec:
-    if state_type is None and is_class_type(type(initial_state)):
-        state_type = type(initial_state)
-    return StateCodec(Any if state_type is None else state_type)
+    if state_type is not None:
+        return StateCodec(state_type)
+    if is_class_type(type(initial_state)):
+        return StateCodec(type(initial_state))
+    return StateCodec(Any)
 
 
 def _takes_context(apply: Any) -> bool:
+    """Return whether ``apply`` takes a context as its third argument.
+
+    :raises TypeError: if it cannot be an apply function.
+    """
     if not callable(apply):
         raise TypeError(f"apply is a {type(apply).__qualname__}, not a function")
     if inspect.iscoroutinefunction(apply):
         raise TypeError("apply must not be a coroutine function: it runs to its end, without I/O")
+
     try:
         signature = signature_of(apply)
-    except ValueError:  # some builtins have none
+    except ValueError:  # some builtins have no signature
         return False
-    for number in (3, 2):
-        try:
-            signature.bind(*(None,) * number)
-        except TypeError:
-            continue
-        return number == 3
+
+    if _accepts(signature, "state", "command", "context"):
+        return True
+    if _accepts(signature, "state", "command"):
+        return False
     raise TypeError(f"apply{signature} must take (state, command) or (state, command, context)")
+
+
+def _accepts(signature: inspect.Signature, *arguments: object) -> bool:
+    try:
+        signature.bind(*arguments)
+    except TypeError:
+        return False
+    return True
 
 
 def machine_from(machine: Any, apply: Callable[..., Any] | None) -> IStateMachine:

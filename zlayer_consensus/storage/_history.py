@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from io import BufferedReader
-from itertools import chain
 from typing import Final, TypeVar
 
 from ..errors import CannotReplay, StorageCorrupt, StorageError, StorageFailed
@@ -26,17 +25,20 @@ from ._own_stores import own_stores
 from ._snapshots.parts import BLOCK_BYTES, PartsReader
 
 _T = TypeVar("_T")
-_RETRIES, _RETRY_SECONDS = 10, 0.1
+_RETRIES = 10
 """A running node changes its files one after the other, so for a moment they can look damaged."""
+_RETRY_SECONDS = 0.1
 _MAX_OPEN_FILES: Final = 128
-"""That is 2 GiB of snapshot and log, and half of the descriptors that a process gets on macOS."""
+"""This many files hold 2 GiB of snapshot and log, and take half of the descriptors that a process gets on macOS."""
 
 
 @contextmanager
 def open_history(
     path: str, first: int | None = None, before: int | None = None, snapshots: str | None = None
 ) -> Iterator[SavedState]:
-    """Yield the newest snapshot from which two indexes can be reached, and all entries after it, committed or not.
+    """Yield a snapshot, and all entries after it, committed or not.
+
+    The snapshot is the newest one that includes neither the entry ``first`` nor the entry ``before``.
 
     :param path: a backup or a data directory.
     :param first: an entry that has to follow the snapshot.
@@ -51,11 +53,14 @@ def open_history(
     with ExitStack() as cleanup:
         if os.path.isfile(path):
             saved = _of_backup(cleanup.enter_context(open(path, "rb")))
-        elif stores := own_stores(path):
-            raise CannotReplay(f"the node of {path} keeps data in {' and '.join(stores.values())}; replay a backup")
         else:
+            stores = own_stores(path)
+            if stores:
+                names = " and ".join(stores.values())
+                raise CannotReplay(f"the node of {path} keeps data in {names}; replay a backup")
             files = cleanup.enter_context(closing(_OpenFiles()))
             saved = _of_running_node(files, path, snapshots, min(wanted, default=None))
+
         for index in wanted:
             if index < saved.earliest_index:
                 earliest = f"the earliest entry that a replay can reach is {saved.earliest_index}"
@@ -82,7 +87,10 @@ class _OpenFiles(RealFileSystem):
         self._descriptors: dict[str, int] = {}
 
     def keep_open(self, paths: list[str]) -> None:
-        """Open files, given in the order in which they will be read. Of too many, the first ones are left out."""
+        """Open files, given in the order in which they will be read.
+
+        If there are too many, only the last ones are opened, because the node has the most time to delete those.
+        """
         for path in paths[-_MAX_OPEN_FILES:]:
             try:
                 self._descriptors[path] = os.open(path, os.O_RDONLY)
@@ -92,19 +100,22 @@ class _OpenFiles(RealFileSystem):
 
     def read(self, path: str, offset: int, size: int) -> bytes:
         if path in self._descriptors:
-            with suppress(OSError):  # the second attempt reports it
+            with suppress(OSError):  # the ordinary read below reports the error
                 return os.pread(self._descriptors[path], size, offset)
         return super().read(path, offset, size)
 
     def size(self, path: str) -> int:
-        return os.fstat(self._descriptors[path]).st_size if path in self._descriptors else super().size(path)
+        if path in self._descriptors:
+            return os.fstat(self._descriptors[path]).st_size
+        return super().size(path)
 
     def exists(self, path: str) -> bool:
         return path in self._descriptors or super().exists(path)
 
     def close(self) -> None:
         while self._descriptors:
-            os.close(self._descriptors.popitem()[1])
+            _, descriptor = self._descriptors.popitem()
+            os.close(descriptor)
 
 
 def _of_running_node(files: _OpenFiles, directory: str, snapshots: str | None, wanted: int | None) -> SavedState:
@@ -121,36 +132,56 @@ def _of_directory(files: _OpenFiles, directory: str, snapshots: str | None, want
     :param wanted: an entry that should follow the snapshot. If that is impossible, the oldest usable one is chosen.
     """
     store = snapshots or directory
-    found, _ = list_snapshots(files, store)  # first, because the log always reaches a snapshot that was published
+    # The snapshots are listed before the log is read. A snapshot that is published in between could be ahead of the log
+    # as it was read, whereas the log always reaches one that was published earlier.
+    found, _ = list_snapshots(files, store)
     identity, findings = examine_log(files, directory)
     log = findings.index
+
     if found and found[-1].damage is not None:
         raise found[-1].damage
     if log.purged.index and snapshots != directory and not files.exists(f"{store}/snap"):
         raise CannotReplay(f"{store} has no directory snap; name the directory of the node's snapshot store")
     newest = found[-1].manifest if found else None
     check_owner(identity, newest)
+
     # The snapshots by their index, where None stands for the initial state.
     usable = {0: None} | {each.manifest.point.last.index: each for each in found if each.manifest is not None}
-    oldest, last = _oldest_entry(log), log.last.index
-    if log_needs_reset(start_of(log), newest, f"{directory}/wal"):  # the leader's snapshot has replaced this log
-        oldest, last = max(usable) + 1, max(usable)
+    oldest = _oldest_entry(log)
+    last = log.last.index
+    if log_needs_reset(start_of(log), newest, f"{directory}/wal"):
+        # The leader's snapshot has replaced this log, so none of its entries count.
+        last = max(usable)
+        oldest = last + 1
+
+    # A replay can start at any snapshot that the log continues without a gap.
     starts = sorted(index for index in usable if index + 1 >= oldest)
-    start = max((index for index in starts if wanted is None or index < wanted), default=starts[0])
-    point = LOG_START
-    chunks = None
-    parts = []
-    if (snapshot := usable[start]) is not None and (manifest := snapshot.manifest) is not None:
-        reader = PartsReader(files, snapshot.path, manifest, BLOCK_BYTES)
-        point = manifest.point
-        chunks = _unless_deleted(chain.from_iterable(iter(reader.chunks, [])))
-        parts = [f"{snapshot.path}/{part}" for part in range(len(manifest.parts))]
-    files.keep_open(parts + [each.path for each in log.segments if each.last > start])
+    early_enough = [index for index in starts if wanted is None or index < wanted]
+    start = max(early_enough, default=starts[0])
+
+    snapshot = usable[start]
+    if snapshot is None or snapshot.manifest is None:
+        point = LOG_START
+        chunks = None
+        part_paths = []
+    else:
+        reader = PartsReader(files, snapshot.path, snapshot.manifest, BLOCK_BYTES)
+        point = snapshot.manifest.point
+        chunks = _unless_deleted(_all_chunks(reader))
+        part_paths = [f"{snapshot.path}/{part}" for part in range(len(snapshot.manifest.parts))]
+    segment_paths = [each.path for each in log.segments if each.last > start]
+    files.keep_open(part_paths + segment_paths)
 
     def entries() -> Iterator[Entry]:
         return _unless_deleted(walk_entries(files, log, start + 1, last))
 
-    return SavedState(point, chunks, entries, last, max(min(log.committed, last), starts[-1]), starts[0] + 1)
+    commit_index = max(min(log.committed, last), starts[-1])
+    return SavedState(point, chunks, entries, last, commit_index, earliest_index=starts[0] + 1)
+
+
+def _all_chunks(reader: PartsReader) -> Iterator[bytes]:
+    while chunks := reader.chunks():
+        yield from chunks
 
 
 def _oldest_entry(log: LogIndex) -> int:
@@ -162,9 +193,10 @@ def _oldest_entry(log: LogIndex) -> int:
 
 
 def _unless_deleted(items: Iterator[_T]) -> Iterator[_T]:
-    """Yield what is read from files, and do not take a deleted one for damage.
+    """Yield items that are read from files. If the node has deleted a file meanwhile, report that instead of damage.
 
-    Not every file may be open. And on a full disk, a node uses the file of a purged segment again.
+    This can happen in spite of :class:`_OpenFiles`. It keeps only a limited number of files open, and on a full disk,
+    a node renames and overwrites the file of a purged segment.
     """
     try:
         yield from items

@@ -82,11 +82,12 @@ class ILogStore(Interface):
     """The log, with term, vote and commit index.
 
     Creating a store must open nothing, because twistd forks afterwards. Call ``open`` once and first, and ``close``
-    last. If any method fails, except with
-    :class:`~zlayer_consensus.errors.LogCompacted`, every later call fails with the same error, because the state on
-    disk is unknown; the node stops. This includes :class:`~zlayer_consensus.errors.StorageFull`, which is raised only
-    when the reserve is used up as well. Before that, the store reports ``full``, so that the node can reduce its writes
-    in time.
+    last.
+
+    If any method fails, except with :class:`~zlayer_consensus.errors.LogCompacted`, every later call fails with the
+    same error, because the state on disk is unknown; the node stops. This includes
+    :class:`~zlayer_consensus.errors.StorageFull`, which is raised only when the reserve is used up as well. Before
+    that, the store reports ``full``, so that the node can reduce its writes in time.
     """
 
     location: str = Attribute("The log's location, for messages: its absolute path, or ``memory``.")
@@ -123,7 +124,10 @@ class ILogStore(Interface):
         """
 
     def save_run_ids(known_run_ids: Mapping[bytes, RunId]) -> Deferred[None]:
-        """Save ``known_run_ids``, the newest of each node, by incarnation. They are durable before later writes are."""
+        """Save ``known_run_ids``, which maps the incarnation of each node to its newest known run id.
+
+        They become durable before any later write does.
+        """
 
     def write(write: LogWrite) -> Deferred[None]:
         """Start a ``write``. Fires when this write and all earlier ones are durable.

@@ -32,7 +32,8 @@ class _File:
     def sync(self) -> None:
         """Do nothing: there is no disk, no file descriptor, and no other process."""
 
-    close = release = sync
+    close = sync
+    release = sync
 
 
 @implementer(IFileSystem)
@@ -47,7 +48,8 @@ class MemoryFileSystem:
         self._entries[path] = None
 
     def create(self, path: str) -> _File:
-        file = self._entries[path] = _File(path)
+        file = _File(path)
+        self._entries[path] = file
         return file
 
     def open(self, path: str) -> _File:
@@ -69,7 +71,8 @@ class MemoryFileSystem:
         return sorted(basename(each) for each in self._entries if dirname(each) == path)
 
     def rename(self, old: str, new: str) -> None:
-        for path in [each for each in self._entries if each == old or each.startswith(f"{old}/")]:
+        moved = [each for each in self._entries if each == old or each.startswith(f"{old}/")]
+        for path in moved:
             self._entries[new + path.removeprefix(old)] = self._entries.pop(path)
 
     def remove(self, path: str) -> None:

@@ -1,7 +1,8 @@
-"""The marks in a data directory whose node has a log store or a snapshot store of the user's own.
+"""Marker files, which record in a data directory that its node uses a custom log store or snapshot store.
 
-A mark has the name of the store's factory, for messages. That name is never imported. A further, empty file records
-that the log store has belonged to a cluster, so that the loss of its data is noticed.
+A custom store may keep its data anywhere. Without these marks, a node that is started with another store would look as
+if it had lost its data. A mark contains the name of the store's factory, which is used in messages and never imported.
+A further, empty file records that the log store has belonged to a cluster, so that the loss of its data is noticed.
 """
 
 from __future__ import annotations
@@ -21,16 +22,19 @@ _KINDS: Final = ("log", "snapshot")
 _HAS_CLUSTER: Final = "own-log-has-cluster"
 _MAX_NAME: Final = 200
 _UNNAMED: Final = "a store of your own"
-"""Version 0.5.0 left the mark empty, and so does an operator who creates it."""
+"""The name of a store whose mark is empty. Version 0.5.0 left marks empty, and so does an operator who creates one."""
 
 
 def own_stores(directory: str) -> dict[str, str]:
-    """Return the names of the stores that keep a directory's data outside our files, by ``log`` and ``snapshot``."""
+    """Return the names of the custom stores that keep a directory's data. The keys are ``log`` and ``snapshot``.
+
+    A custom store that is built on one of this package's file stores is left out, because its data can be read.
+    """
     names = {}
     for kind in _KINDS:
         with suppress(OSError), open(_mark(directory, kind), "rb") as file:
             name = safe_text(file.read(_MAX_NAME).decode(errors="replace").strip())
-            if not _has_our_files(directory, kind):  # otherwise that store is built on ours
+            if not _has_our_files(directory, kind):
                 names[kind] = name or _UNNAMED
     return names
 
@@ -38,15 +42,17 @@ def own_stores(directory: str) -> dict[str, str]:
 def check_own_stores(directory: str, names: dict[str, str]) -> None:
     """Refuse a data directory that was used with another kind of store, whose data would seem lost. Blocks.
 
-    :param names: those of the node's own stores, by ``log`` and ``snapshot``.
-    :raises WrongIdentity: if it is refused.
+    :param names: the names of the custom stores that the node is started with. The keys are ``log`` and ``snapshot``.
+    :raises WrongIdentity: if the directory is refused.
     """
     for kind, name in own_stores(directory).items():
         if kind not in names:
             found = f"{name}; name that {kind} store again, or delete {_mark(directory, kind)} if it has no data"
             raise WrongIdentity(directory, f"{kind} store", "the one in files", found)
+
     for kind, name in names.items():
-        if _has_our_files(directory, kind) and not os.path.exists(mark := _mark(directory, kind)):
+        mark = _mark(directory, kind)
+        if _has_our_files(directory, kind) and not os.path.exists(mark):
             found = (
                 f"the one in files. Drop that {kind} store; to change to it, replace the member with an empty one (see "
                 f'"Write a store" in the documentation). Only if it reads these files, create the empty file {mark}'
@@ -57,7 +63,8 @@ def check_own_stores(directory: str, names: dict[str, str]) -> None:
 def mark_own_stores(directory: str, names: dict[str, str], has_cluster: bool) -> None:
     """Record the names of a node's own stores, once they have opened and fit together. Blocks.
 
-    :param has_cluster: whether the log store belongs to a cluster. Its factory may then just have been renamed.
+    :param has_cluster: whether the log store belongs to a cluster. If it does, it has its data, so another name than
+        that in the mark is accepted: its factory may have been renamed.
     :raises WrongIdentity: if an empty log store has taken the place of another one.
     :raises StorageFailed: if a mark cannot be written.
     """
@@ -65,20 +72,22 @@ def mark_own_stores(directory: str, names: dict[str, str], has_cluster: bool) ->
     if not has_cluster and former not in (_UNNAMED, names.get("log")):
         found = f"{former}; name that log store again, or delete {_mark(directory, 'log')} if it has no data"
         raise WrongIdentity(directory, "log store", f"{names.get('log')}, which is empty", found)
+
     for kind, name in names.items():
         mark = _mark(directory, kind)
         try:
             replace_file(mark, f"{name}\n".encode(), 0o600)
         except OSError as error:
-            if not os.path.exists(mark):  # otherwise the node can start, as it has to on a full disk
+            # An existing mark is good enough, because a node has to be able to start on a full disk.
+            if not os.path.exists(mark):
                 raise StorageFailed("write", mark, error.strerror or str(error)) from error
 
 
 def check_cluster_mark(directory: str, location: str, has_cluster: bool) -> None:
-    """Refuse a log store of the user's own that has lost its cluster; record that it has one. Blocks.
+    """Record that a custom log store belongs to a cluster, or refuse one that did so before and is now empty. Blocks.
 
-    :param location: that of the log store.
-    :raises StorageCorrupt: if it is refused.
+    :param location: the location of the log store, for the error.
+    :raises StorageCorrupt: if the store is refused.
     """
     mark = os.path.join(directory, _HAS_CLUSTER)
     if os.path.exists(mark):
@@ -94,10 +103,14 @@ def _mark(directory: str, kind: str) -> str:
 
 
 def _has_our_files(directory: str, kind: str) -> bool:
-    """Return whether our store of this kind has data in the directory, even damaged: a cluster's log, or snapshots."""
+    """Return whether this package's file store of this kind has data in the directory, even if it is damaged.
+
+    A log counts only if it belongs to a cluster.
+    """
     try:
         if kind == "snapshot":
-            return bool(list_snapshots(RealFileSystem(), directory)[0])
+            snapshots, _ = list_snapshots(RealFileSystem(), directory)
+            return bool(snapshots)
         identity = read_identity(RealFileSystem(), directory)
     except StorageError:
         return True

@@ -32,7 +32,10 @@ _WITH_METHODS: Final = (
 _SYNCHRONOUS: Final = ("apply", "snapshot", "next_timer", "on_timer", "on_new_cluster")
 """The methods whose result nobody awaits."""
 _SIMILARITY: Final = 0.9
-"""From this ratio of ``difflib`` on, a name counts as misspelt: ``on_verison`` does, and ``version`` does not."""
+"""A name counts as a misspelling if ``difflib`` finds it at least this similar to the name of a method.
+
+For example, ``on_verison`` counts as a misspelling of ``on_version``, and ``version`` does not.
+"""
 
 
 def verify_machine(machine: Any) -> IStateMachine:
@@ -48,29 +51,41 @@ def verify_machine(machine: Any) -> IStateMachine:
             f"{name} does not provide IStateMachine: put @implementer(IStateMachine) on its class, or give an initial "
             "state and an apply function"
         )
+
     for contract in _WITH_METHODS:
         if contract.providedBy(machine):
-            if problem := _problem_with(contract, machine):
+            problem = _problem_with(contract, machine)
+            if problem:
                 raise TypeError(f"{name} does not implement {contract.__name__}: {problem}")
-        elif found := _meant_for(contract, machine):
-            raise TypeError(
-                f"{' and '.join(found)} of {name} would never be used: add {contract.__name__} to @implementer, "
-                f"which has {' and '.join(contract.names())}, or choose another name"
-            )
+        else:
+            unused = _meant_for(contract, machine)
+            if unused:
+                raise TypeError(
+                    f"{' and '.join(unused)} of {name} would never be used: add {contract.__name__} to @implementer, "
+                    f"which has {' and '.join(contract.names())}, or choose another name"
+                )
+
     verified: IStateMachine = machine
     return verified
 
 
 def _meant_for(contract: Any, machine: object) -> list[str]:
-    """Return the methods of a machine that have the names of those of a contract, also if they are misspelt."""
+    """Return the names of a machine's methods that seem to be meant for a contract, even if they are misspelt."""
     wanted = [name for name in contract.names() if IMethod.providedBy(contract[name])]
-    if contract is IWorkingDirectory:  # its names are common ones
+    if contract is IWorkingDirectory:
+        # Many classes have an open or a close method, so these count only if they fit the contract exactly.
         has_all = all(hasattr(machine, name) for name in wanted)
-        return wanted if has_all and not _problem_with(contract, machine) else []
+        if has_all and not _problem_with(contract, machine):
+            return wanted
+        return []
+
     names = tuple(dir(machine))
-    found = list[str]()
+    found = []
     for name in wanted:
-        found += [each for each in _similar(name, names) if callable(inspect.getattr_static(machine, each, None))][:1]
+        for candidate in _similar(name, names):
+            if callable(inspect.getattr_static(machine, candidate, None)):
+                found.append(candidate)
+                break
     return found
 
 
@@ -86,12 +101,16 @@ def _problem_with(contract: Any, machine: object) -> str:
         verifyObject(contract, machine, tentative=True)
     except Invalid as error:
         failures = getattr(error, "exceptions", [error])
-        return " ".join(
-            re.sub(r"The object .*? has failed[^:]*: |[\w.]+\._interfaces\.", "", str(each)) for each in failures
-        )
+        return " ".join(_shortened(str(each)) for each in failures)
+
     for method in contract.names():
         if method in _SYNCHRONOUS and inspect.iscoroutinefunction(getattr(machine, method)):
             return f"{method} must not be a coroutine function: it runs to its end, without I/O"
         if method != "snapshot" and inspect.isgeneratorfunction(getattr(machine, method)):
             return f"{method} must not be a generator function: its body would never run"
     return ""
+
+
+def _shortened(message: str) -> str:
+    """Remove the object's repr and the path of our private module from an error message of zope.interface."""
+    return re.sub(r"The object .*? has failed[^:]*: |[\w.]+\._interfaces\.", "", message)

@@ -47,10 +47,10 @@ class BackupDamage(ValueError):
 class SavedState(NamedTuple):
     """The state in a backup or in a data directory.
 
-    :param point: that of the snapshot, or :data:`LOG_START`.
-    :param chunks: those of the snapshot; None if there is none.
-    :param entries: returns an iterator over those that follow it. They are read from the disk at each call.
-    :param last_index: that of the last entry, or else of the snapshot.
+    :param point: the position of the snapshot, or :data:`LOG_START` if there is none.
+    :param chunks: the chunks of the snapshot; None if there is none.
+    :param entries: returns an iterator over the entries after the snapshot. They are read from the disk at each call.
+    :param last_index: the index of the last entry, or of the snapshot if no entry follows it.
     :param commit_index: the entries up to this index are known to be committed.
     :param earliest_index: the first entry after the oldest snapshot that the source could have given instead.
     """
@@ -64,7 +64,7 @@ class SavedState(NamedTuple):
 
 
 NO_STATE = SavedState(LOG_START, None, lambda: iter(()), 0, 0, 1)
-"""That of a node which has never started."""
+"""The state of a node that has never started."""
 
 
 class DirectorySummary(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -145,9 +145,10 @@ def encode_backup_entry(entry: Entry) -> bytes:
 def encode_backup(
     point: SnapshotPoint, chunks: Callable[[], Iterator[bytes]], cluster_id: bytes = UNKNOWN_CLUSTER
 ) -> Iterator[bytes]:
-    """Yield the backup of a snapshot that no node has made.
+    """Yield the bytes of a backup whose snapshot is given as chunks, and does not come from a node's store.
 
-    :param chunks: returns its chunks. It is called twice, because the header has their digests.
+    :param chunks: returns an iterator over the chunks. It is called twice, because the header comes first and has the
+        digests of the parts.
     """
     parts = []
     part = hashlib.sha256()
@@ -159,7 +160,10 @@ def encode_backup(
             size = 0
         part.update(data)
         size += len(data)
-    head = encode_backup_head(BackupHeader(cluster_id, "", Manifest(point, (*parts, (size, part.digest())))))
+    parts.append((size, part.digest()))
+
+    manifest = Manifest(point, tuple(parts))
+    head = encode_backup_head(BackupHeader(cluster_id, "", manifest))
     whole = hashlib.sha256()
     for data in chain([head], map(frame, chunks())):
         whole.update(data)
@@ -200,7 +204,9 @@ class BackupFile:
             raise BackupDamage("the header is damaged")
         if version != _FORMAT:
             raise BackupDamage(f"it has format {version}, but this version supports only format {_FORMAT}")
-        header = self.header = _header_of(body)
+
+        header = _header_of(body)
+        self.header = header
         """The header of the backup."""
         self.end = header.snapshot
         """Position, configuration and time as of the last entry."""
@@ -209,7 +215,7 @@ class BackupFile:
         self.snapshot_bytes = sum(size for size, _ in header.parts)
         self.entry_bytes = 0
         self.has_commands = False
-        """Whether commands or timers follow the snapshot, which then is not the whole state."""
+        """Whether commands or timers follow the snapshot. If they do, the snapshot alone is not the newest state."""
         self._head = head + body
         self._terms = [self.end.last]
         """The position of the snapshot, and of the first entry of each later term."""
@@ -226,7 +232,8 @@ class BackupFile:
         """Return the term of an entry or of the snapshot; None if the index is before the snapshot or after the end."""
         if not self._terms[0].index <= index <= self.end.last.index:
             return None
-        return self._terms[bisect_right(self._terms, index, key=lambda first: first.index) - 1].term
+        run = bisect_right(self._terms, index, key=lambda first: first.index) - 1
+        return self._terms[run].term
 
     def verify(self, advance: Callable[[int], None] = lambda _size: None) -> None:
         """Read the whole file, and check all digests, the framing of the chunks, and the order of the entries.
@@ -235,11 +242,12 @@ class BackupFile:
         :raises BackupDamage: if the file is damaged or incomplete.
         """
         whole = hashlib.sha256(self._head)
-        entries = hashlib.sha256()
         for part in range(len(self.header.parts)):
             for data in self._verify_part(part):
                 whole.update(data)
                 advance(len(data))
+
+        entries = hashlib.sha256()
         for entry in self._read_entries():
             data = encode_backup_entry(entry)
             whole.update(data)
@@ -247,6 +255,7 @@ class BackupFile:
             self.entry_bytes += len(data)
             self._advance_to(entry)
         self._entries_digest = entries.digest()
+
         if b"".join(self._read(BACKUP_DIGEST_BYTES)) != whole.digest():
             raise BackupDamage("the checksum of the file does not match")
         if self._file.read(1):
@@ -257,7 +266,7 @@ class BackupFile:
     def cut_before(self, index: int) -> None:
         """From now on, leave out an entry and all later ones, even if they are committed. The file stays as it is.
 
-        :raises ValueError: if no state would be left that lacks the entry.
+        :raises ValueError: if the snapshot includes the entry, or if no configuration comes before the entry.
         """
         start = self.header.snapshot
         if index <= start.last.index:
@@ -265,10 +274,15 @@ class BackupFile:
                 f"its snapshot includes entry {index}; use a backup whose snapshot is older, such as one that "
                 "zconsensus backup --directory makes at a member that has failed at that entry"
             )
+
+        # Go through the entries again, up to the cut.
         self._cut = index
-        self.end, self._terms, self.has_commands = start, [start.last], False
+        self.end = start
+        self._terms = [start.last]
+        self.has_commands = False
         for entry in self.entries():
             self._advance_to(entry)
+
         self.commit_index = min(self.commit_index, self.end.last.index)
         if not self.end.membership.members:
             raise ValueError(f"no entry before {index} names the members")
@@ -291,11 +305,14 @@ class BackupFile:
             raise BackupDamage(f"part {part} of the snapshot is damaged")
 
     def _advance_to(self, entry: Entry) -> None:
+        """Check that an entry follows the previous one, and make it the :attr:`end` of the backup."""
         last = self.end.last
         membership = self.end.membership
         if entry.index != last.index + 1 or not last.term <= entry.term <= MAX_TERM:
             raise BackupDamage(f"entry {entry.id} does not follow {last}")
-        self.has_commands |= entry.kind in (EntryKind.COMMAND, EntryKind.TIMER)
+
+        if entry.kind in (EntryKind.COMMAND, EntryKind.TIMER):
+            self.has_commands = True
         if entry.term != last.term:
             self._terms.append(entry.id)
         if entry.kind == EntryKind.CONFIG:
@@ -348,8 +365,11 @@ class BackupFile:
 
     def _read_entries(self) -> Iterator[Entry]:
         directory = self.header.directory
-        after = self.header.snapshot.last.index
-        for index in range(after + 1, directory.last_index + 1) if directory else ():
+        if directory is None:
+            return  # the backup of a running node has no entries
+
+        first = self.header.snapshot.last.index + 1
+        for index in range(first, directory.last_index + 1):
             [length] = _LENGTH.unpack(b"".join(self._read(_LENGTH.size)))
             raw = b"".join(self._read(length))
             try:

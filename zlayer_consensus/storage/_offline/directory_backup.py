@@ -16,7 +16,7 @@ from .._log.record import BATCH, Operation, Purge, Reset, SetState, Truncate, wa
 from .._log.segment import SegmentHeader
 from .._snapshots.parts import BLOCK_BYTES
 from .backup import UNKNOWN_CLUSTER, BackupHeader, DirectorySummary, encode_backup_entry, encode_backup_head
-from .inspect_log import examine_log, list_segments, scan_records, start_of
+from .inspect_log import ScannedRecord, examine_log, list_segments, scan_records, start_of
 from .inspect_snapshots import SnapshotFile, list_snapshots, verify_parts
 
 _MAX_DAMAGE = 20
@@ -37,16 +37,23 @@ class _KeptLog:
         self._terms = array("Q")
         """The term of each kept entry."""
         self._conflicts = False
-        """Whether the log has another entry at the snapshot's index, as it may until a received snapshot resets it."""
+        """Whether the log's entry at the snapshot's index has another term than the snapshot.
+
+        That can happen after a snapshot was received from a leader, until the log is reset to it.
+        """
         self.in_step = False
         """Whether the log is known to end with the last kept entry at this point."""
         self.term = 0
-        self.commit_index = self.found_index = self.found_commit_index = snapshot.index
+        self.commit_index = snapshot.index
+        self.found_index = snapshot.index
+        self.found_commit_index = snapshot.index
 
     @property
     def last(self) -> LogId:
         """The position of the last kept entry, or of the snapshot."""
-        return LogId(self._terms[-1], self._snapshot.index + len(self._terms)) if self._terms else self._snapshot
+        if not self._terms:
+            return self._snapshot
+        return LogId(self._terms[-1], self._snapshot.index + len(self._terms))
 
     def term_of(self, index: int) -> int:
         """Return the term of a kept entry."""
@@ -81,13 +88,19 @@ class _KeptLog:
     def _append(self, entry: LogId) -> None:
         self.truncate(entry.index - 1)
         last = self.last
-        # Consecutive entries of one term come from one leader's log. And the snapshot stands in for lost records.
+
+        # Even after a lost record, two kinds of entries are known to continue the kept ones. One has the same term as
+        # the last kept entry, so both come from the same leader's log. The other directly follows the snapshot, which
+        # replaces whatever was lost.
+        has_same_leader = entry.term == last.term
         follows_snapshot = not self._terms and not self._conflicts and entry.term > last.term
-        if entry.index == last.index + 1 and (self.in_step or entry.term == last.term or follows_snapshot):
+        continues_log = self.in_step or has_same_leader or follows_snapshot
+        if entry.index == last.index + 1 and continues_log:
             self._terms.append(entry.term)
         self._end_at(entry)
 
     def _end_at(self, position: LogId) -> None:
+        """Record that the log, as it was written, ends at ``position`` at this point."""
         self.truncate(position.index)
         if position.index <= self._snapshot.index:
             self._conflicts = position.index == self._snapshot.index and position != self._snapshot
@@ -101,9 +114,9 @@ class _KeptLog:
 
 
 class DirectoryBackup:
-    """Reads a whole data directory, and decides what its backup has.
+    """Reads a whole data directory, and decides what goes into its backup.
 
-    That is the newest intact snapshot, and the entries that continue it, up to the first damage that loses one of them.
+    The backup has the newest intact snapshot, and the entries that continue it, up to the first one that is lost.
 
     :param snapshots: the directory of the snapshot store, if that is another one.
     :raises NoLog: if the directory has neither a log nor a snapshot, or its node has never had an entry.
@@ -119,13 +132,16 @@ class DirectoryBackup:
         self._segments = list_segments(files, directory)
         self.identity = self._read_identity()
         """The identity of the directory's node."""
+
         self._snapshot, newest_index = self._find_snapshot(snapshots or directory)
         self._manifest = None if self._snapshot is None else self._snapshot.manifest
         check_owner(self.identity, self._manifest)
+
         self._first = NO_LOG if self._manifest is None else self._manifest.point.last
         self._log = _KeptLog(self._first)
         self._log.found_commit_index = newest_index
         self._read_log()
+
         if self._log.last == NO_LOG:
             if not self._damage:
                 raise NoLog(f"{directory} holds no data: its node has not received anything from a cluster")
@@ -133,7 +149,10 @@ class DirectoryBackup:
             raise StorageCorrupt(directory, 0, reason)
 
     def _read_identity(self) -> Identity:
-        """Return the identity. If its file is lost, take what the newest segment has of it, or else the id 0."""
+        """Return the identity.
+
+        If its file is lost, the ids come from the newest intact segment header. If there is none, the node id is 0.
+        """
         try:
             identity = read_identity(self._files, self._directory)
         except StorageCorrupt:
@@ -150,42 +169,57 @@ class DirectoryBackup:
         snapshots, _ = list_snapshots(self._files, directory)
         newest_index = max((each.position.index for each in snapshots if each.position), default=0)
         self._damage += [each.damage for each in snapshots if each.damage]
-        for each in reversed(snapshots):
-            if each.manifest is not None:
-                try:
-                    sum(verify_parts(self._files, each))
-                except StorageCorrupt as damage:
-                    self._damage.append(damage)
-                else:
-                    return each, newest_index
+
+        for snapshot in reversed(snapshots):
+            if snapshot.manifest is None:
+                continue
+            try:
+                for _size in verify_parts(self._files, snapshot):
+                    pass
+            except StorageCorrupt as damage:
+                self._damage.append(damage)
+            else:
+                return snapshot, newest_index
         return None, newest_index
 
     def _own_segments(self) -> Iterator[tuple[str, SegmentHeader]]:
-        for each in self._segments:
-            header = each.header
-            if header is not None and (header.seq, header.incarnation) == (each.seq, self.identity.incarnation):
-                yield each.path, header
+        """Yield path and header of each segment that belongs to this node, and whose header is intact."""
+        for segment in self._segments:
+            header = segment.header
+            if header is None:
+                continue
+            if header.seq == segment.seq and header.incarnation == self.identity.incarnation:
+                yield segment.path, header
 
     def _read_log(self) -> None:
-        log, ends, refusal = self._log, *self._examine()
+        """Read all records, to find the entries that can be kept, and the damage."""
+        ends, refusal = self._examine()
         self._damage += [StorageCorrupt(each.path, 0, each.problem) for each in self._segments if each.problem]
+
         for path, header in self._own_segments():
-            log.start_segment(header)
+            self._log.start_segment(header)
+            end = ends.get(path, header.size)
             for record in scan_records(self._files, path, header):
-                if record.offset >= ends.get(path, header.size):
+                if record.offset >= end:
                     break
-                if record.payload is None:
-                    self._damage.append(StorageCorrupt(path, record.offset, record.problem))
-                    log.in_step = False
-                    if record.header is not None and record.header.type == BATCH:
-                        # The header still shows whether the record has replaced entries.
-                        log.truncate(record.header.first - 1)
-                        log.found_index = record.header.last
-                elif record.header is not None and record.header.type == BATCH:
-                    for change in walk_payload(record.payload):
-                        log.apply(change)
+                self._follow_record(path, record)
+
         if refusal is not None and all(each.path != refusal.path for each in self._damage):
             self._damage.append(refusal)
+
+    def _follow_record(self, path: str, record: ScannedRecord) -> None:
+        """Apply an intact record to the kept log, or note that a record is lost."""
+        header = record.header
+        if record.payload is None:
+            self._damage.append(StorageCorrupt(path, record.offset, record.problem))
+            self._log.in_step = False
+            if header is not None and header.type == BATCH:
+                # The header still shows whether the record has replaced entries.
+                self._log.truncate(header.first - 1)
+                self._log.found_index = header.last
+        elif header is not None and header.type == BATCH:
+            for change in walk_payload(record.payload):
+                self._log.apply(change)
 
     def _examine(self) -> tuple[dict[str, int], StorageCorrupt | WrongIdentity | None]:
         """Check the directory as its node does when it starts.
@@ -222,15 +256,18 @@ class DirectoryBackup:
         node_id = identity.node_id or None
         header = BackupHeader(cluster_id, cluster_name, self._manifest, node_id, self._summary())
         yield encode_backup_head(header)
+
         if self._snapshot is not None:
             for part, (size, _) in enumerate(header.parts):
                 for offset in range(0, size, BLOCK_BYTES):
                     yield self._files.read(f"{self._snapshot.path}/{part}", offset, BLOCK_BYTES)
+
         # Index and term identify an entry, so it does not matter which record has it.
         index = self._first.index + 1
         last = self._log.last.index
         for entry in self._written_entries():
-            if entry.index == index <= last and entry.term == self._log.term_of(index):
+            is_next = entry.index == index and index <= last
+            if is_next and entry.term == self._log.term_of(index):
                 yield encode_backup_entry(entry)
                 index += 1
         if index <= last:
@@ -241,13 +278,23 @@ class DirectoryBackup:
         last = self._log.last.index
         # A path need not be valid UTF-8.
         damage = tuple(str(each).encode(errors="backslashreplace").decode() for each in self._damage[:_MAX_DAMAGE])
-        found_index = max(last, log.found_index, log.found_commit_index) if damage else last
+        if damage:
+            found_index = max(last, log.found_index, log.found_commit_index)
+        else:
+            found_index = last
+
         return DirectorySummary(
-            self.identity.incarnation, log.term, last, min(log.commit_index, last), damage, found_index,
-            log.found_commit_index,
-        )  # fmt: skip
+            incarnation=self.identity.incarnation,
+            term=log.term,
+            last_index=last,
+            commit_index=min(log.commit_index, last),
+            damage=damage,
+            found_index=found_index,
+            found_commit_index=log.found_commit_index,
+        )
 
     def _written_entries(self) -> Iterator[Entry]:
+        """Yield the entries of all intact records, including those that were replaced later."""
         for path, header in self._own_segments():
             for record in scan_records(self._files, path, header):
                 if record.payload is not None and record.header is not None and record.header.type == BATCH:

@@ -46,7 +46,13 @@ class ReadOnlyFileSystem(proxyForInterface(IFileSystem)):  # type: ignore[misc] 
     def _refuse(self, path: str, *_others: str) -> NoReturn:
         raise StorageFailed("changing", path, "the directory is open for reading only")
 
-    mkdir = create = open = rename = remove = sync_dir = lock = _refuse
+    mkdir = _refuse
+    create = _refuse
+    open = _refuse
+    rename = _refuse
+    remove = _refuse
+    sync_dir = _refuse
+    lock = _refuse
 
 
 def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]:
@@ -58,12 +64,14 @@ def examine_log(files: IFileSystem, directory: str) -> tuple[Identity, Findings]
     layout = Layout(directory)
     if not files.exists(directory):
         raise NoLog(f"{directory} does not exist")
+
     identity = read_identity(files, directory)
     if identity is None:
         if files.exists(layout.wal):
-            leftover_segments(files, layout)
+            leftover_segments(files, layout)  # raises if there are records, which means that the identity was lost
         raise NoLog(f"{directory} holds no log")
-    read_run_ids(files, directory)
+
+    read_run_ids(files, directory)  # raises if the file is damaged
     return identity, examine(files, layout, identity)
 
 
@@ -99,20 +107,25 @@ def list_segments(files: IFileSystem, directory: str) -> list[SegmentFile]:
     The position of a seal is taken from the header of the next segment.
     """
     wal = Layout(directory).wal
+    if not files.exists(wal):
+        return []
+
     found: list[SegmentFile] = []
-    for name in files.list(wal) if files.exists(wal) else ():
+    for name in files.list(wal):
         parsed = parse_name(name)
         if parsed is None:
             continue
         path = f"{wal}/{name}"
         try:
-            size, head = files.size(path), files.read(path, 0, SEGMENT_HEADER)
+            size = files.size(path)
+            head = files.read(path, 0, SEGMENT_HEADER)
         except StorageFailed:
             # A running node may have purged the segment since the listing.
             if files.exists(path):
                 raise
             continue
         found.append(_segment_file(path, parsed, size, head))
+
     found.sort(key=lambda each: (each.seq, each.base))
     return [_with_seal(files, each, following) for each, following in zip_longest(found, found[1:])]
 
@@ -122,15 +135,23 @@ def _segment_file(path: str, parsed: tuple[int, int], size: int, head: bytes) ->
         header = decode_header(head)
     except BadSegment as error:
         return SegmentFile(path, *parsed, size, None, None, str(error))
-    problem = "" if size == header.size else f"it has {size} bytes instead of {header.size}"
+
     if (header.seq, header.last.index + 1) != parsed:
         problem = f"the name is wrong: this is segment {header.seq}, from entry {header.last.index + 1} on"
+    elif size != header.size:
+        problem = f"it has {size} bytes instead of {header.size}"
+    else:
+        problem = ""
     return SegmentFile(path, *parsed, size, header, None, problem)
 
 
 def _with_seal(files: IFileSystem, segment: SegmentFile, following: SegmentFile | None) -> SegmentFile:
-    if segment.header is None or following is None or following.header is None or following.seq != segment.seq + 1:
+    """Return a segment with its seal, if the next segment says where that is and it can be read there."""
+    if following is None or following.seq != segment.seq + 1:
         return segment
+    if segment.header is None or following.header is None:
+        return segment
+
     at = following.header.previous_end
     salt = segment.header.salt
     try:
@@ -138,7 +159,7 @@ def _with_seal(files: IFileSystem, segment: SegmentFile, following: SegmentFile 
     except (BadRecord, BadSegment):
         return segment
     except StorageFailed:
-        if files.exists(segment.path):
+        if files.exists(segment.path):  # otherwise a running node has purged it
             raise
         return segment
     return replace(segment, seal=seal)
@@ -184,8 +205,10 @@ def scan_records(
         try:
             found = _scan_one(window, at, size, salt, chain)
         except BadRecord as error:
-            found = ScannedRecord(at, 0, None, None, str(error))
+            found = ScannedRecord(at, 0, None, None, str(error))  # its size is determined below
+
         if found is None:
+            # Zeros are expected only at the end of the records, and in the gap before a MARK.
             following = next_written(files, path, at, size)
             if following is None:
                 return
@@ -193,13 +216,17 @@ def scan_records(
                 at = following
                 continue
             found = ScannedRecord(at, following - at, None, None, "there are unwritten sectors before written ones")
+
         if found.problem and again(at):
             window = Window(files, path, size, _CHUNK_BYTES)
             continue
+
         if not found.size:
+            # Without a valid header, the damage reaches to the next record, or to the end of the written data.
             later = next_header(window, at + SECTOR, size, salt)
             end = window.written_end(at) if later is None else later.position
             found = found._replace(size=end - at)
+
         yield found
         chain = found.header.chain if found.header is not None else None
         at += found.size
@@ -215,16 +242,20 @@ def _scan_one(window: Window, at: int, size: int, salt: int, chain: int | None) 
         return ScannedRecord(at, size - at, None, None, "the file ends here")
     if sector == _ZERO_SECTOR:
         return None
+
     header = parse_header(sector, at, salt)
     if at + header.size > size:
         raise BadRecord("the record extends past the end of its segment")
+
     try:
         payload = check_record(header, window.get(at, header.size), salt, chain)
+        # The payload is decoded only to check it.
         if header.type == SEAL:
             decode_seal(payload)
-        elif header.type == MARK and payload:
-            raise BadRecord("an empty record has a payload")
-        elif header.type != MARK:
+        elif header.type == MARK:
+            if payload:
+                raise BadRecord("an empty record has a payload")
+        else:
             decode_operations(payload)
     except (BadRecord, BadSegment) as error:
         return ScannedRecord(at, header.size, header, None, str(error))

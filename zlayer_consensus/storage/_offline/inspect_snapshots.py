@@ -37,6 +37,7 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
     """
     store = SnapshotDirectory(files, directory)
     names = files.list(store.root) if files.exists(store.root) else []
+
     found: list[SnapshotFile] = []
     known: list[str] = []
     for name in names:
@@ -46,6 +47,7 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
             found.append(SnapshotFile(posixpath.join(store.root, name), None, None, damage))
         else:
             known.append(name)
+
     for position in store.positions(known):
         path = store.path_of(position)
         try:
@@ -57,6 +59,7 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
         except StorageError:
             if files.exists(path):
                 raise
+
     leftovers = [posixpath.join(store.root, name) for name in names if name.endswith(".tmp")]
     return found, leftovers
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 
 from ...errors import StorageFailed
 from ...raft import Entry, EntryKind, Membership
@@ -18,16 +17,24 @@ def any_membership(files: IFileSystem, directory: str) -> Membership | None:
 
     :raises StorageFailed: if a file cannot be read.
     """
-    points = (each.manifest.point for each in list_snapshots(files, directory)[0] if each.manifest is not None)
-    entries = (each for each in _changes(files, directory) if isinstance(each, Entry))
-    logged = (Membership.decode(each.payload) for each in entries if each.kind == EntryKind.CONFIG)
-    return next(chain((each.membership for each in points), logged), None)
+    snapshots, _ = list_snapshots(files, directory)
+    for snapshot in snapshots:
+        if snapshot.manifest is not None:
+            return snapshot.manifest.point.membership
+
+    for change in _changes(files, directory):
+        if isinstance(change, Entry) and change.kind == EntryKind.CONFIG:
+            return Membership.decode(change.payload)
+    return None
 
 
 def _changes(files: IFileSystem, directory: str) -> Iterator[Entry | Operation]:
+    """Yield the entries and other operations of all intact records, in the order in which they were written."""
     for segment in list_segments(files, directory):
+        if segment.header is None:
+            continue
         try:
-            for record in scan_records(files, segment.path, segment.header) if segment.header else ():
+            for record in scan_records(files, segment.path, segment.header):
                 if record.payload is not None and record.header is not None and record.header.type == BATCH:
                     yield from walk_payload(record.payload)
         except StorageFailed:

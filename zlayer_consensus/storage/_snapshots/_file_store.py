@@ -75,7 +75,9 @@ class FileStateMachine(SnapshotStore):
             raise ConfigError("buffer_bytes", buffer_bytes, "must be a positive integer")
         if executor is None and reactor is None:
             raise ConfigError("executor", None, "is needed if there is no reactor")
-        files = RealFileSystem(lambda: self._state != "closed")
+
+        # Until the store is closed, its calls wait for free file descriptors instead of failing.
+        files = RealFileSystem(waits=lambda: self._state != "closed")
         path = directory_on(file_system or files, directory)
         self.syncs = files.syncs
         """How long the syncs of the real file system take."""

@@ -29,13 +29,17 @@ class SnapshotReserve:
         """Number of reserved bytes."""
         self._files = files
         self._path = path
-        self._wanted = self._keep = 0
-        self._left = 0
+        self._wanted = 0
+        self._keep = 0
+        self._lowest_free = 0
         """The lowest free space since the last :meth:`hold`."""
 
     def open(self) -> None:
         """Find the reserve of an earlier process."""
-        self.size = self._files.size(self._path) if self._files.exists(self._path) else 0
+        if self._files.exists(self._path):
+            self.size = self._files.size(self._path)
+        else:
+            self.size = 0
 
     def hold(self, size: int, keep: int) -> None:
         """Reserve up to ``size`` bytes, using free space above ``keep``, or space that was freed since the last call.
@@ -47,20 +51,27 @@ class SnapshotReserve:
         """
         self._wanted = size
         self._keep = keep
+
         if size > self.size:
             free = self._free()
-            gained = free - self._left if self.size else free // 2
-            size = min(size, self.size + min(max(free - keep, gained, 0), _STEP))
+            if self.size:
+                gained = free - self._lowest_free
+            else:
+                gained = free // 2
+            available = max(free - keep, gained, 0)
+            size = min(size, self.size + min(available, _STEP))
+
         self._resize(size)
-        self._left = self._free()
+        self._lowest_free = self._free()
 
     def give(self, size: int) -> None:
         """Shrink the reserve by the bytes about to be written, if too little would stay free otherwise."""
         if not self.size:
             return
-        size = -(-size // _BLOCK) * _BLOCK
+
+        size = (size + _BLOCK - 1) // _BLOCK * _BLOCK  # rounded up to whole blocks
         free = self._free()
-        self._left = min(self._left, free)
+        self._lowest_free = min(self._lowest_free, free)
         if free < self._keep + size:
             with suppress(StorageFailed):
                 self._resize(max(0, self.size - size))
@@ -72,7 +83,8 @@ class SnapshotReserve:
         yield
         if self.size < self._wanted:
             with suppress(StorageFailed):
-                self._resize(min(self._wanted, self.size + max(0, self._free() - before)))
+                freed = max(0, self._free() - before)
+                self._resize(min(self._wanted, self.size + freed))
 
     def _free(self) -> int:
         return self._files.free(posixpath.dirname(self._path))
@@ -84,7 +96,10 @@ class SnapshotReserve:
         if size < self.size and not exists:
             self.size = 0  # another program has deleted the file
         elif size != self.size:
-            file = files.open(path) if exists else files.create(path)
+            if exists:
+                file = files.open(path)
+            else:
+                file = files.create(path)
             try:
                 file.resize(size)
                 self.size = size

@@ -83,6 +83,7 @@ class SnapshotStore:
     async def _open(self) -> Manifest | None:
         if self._state != "new":
             raise RuntimeError(f"the state machine store is already {self._state}")
+
         self._state = "opening"
         try:
             async with self._opening:
@@ -92,8 +93,9 @@ class SnapshotStore:
             if self._state == "opening":
                 self._state = "new"
             raise
+
         self._positions = list(positions)
-        if self._state == "opening":
+        if self._state == "opening":  # otherwise the store was closed meanwhile
             self._state = "open"
         return self._newest
 
@@ -102,8 +104,10 @@ class SnapshotStore:
         machine: Any = self.machine
         if not IWorkingDirectory.providedBy(machine) or self._state == "closed":
             return
+
         try:
-            await maybeDeferred(machine.open, await self._executor.run(self._working_directory.create))
+            path = await self._executor.run(self._working_directory.create)
+            await maybeDeferred(machine.open, path)
         except Exception:
             await self._executor.run(self._directory.release)
             raise
@@ -128,7 +132,7 @@ class SnapshotStore:
         def closed() -> None:
             self._readers[position] -= 1
             if self._state == "open" and not self._readers[position]:
-                self._in_background(uncancelled(self._prune()))
+                self._in_background(uncancelled(self._prune(self._keep)))
 
         directory = self._directory
         parts = PartsReader(directory.files, directory.path_of(position), manifest, directory.block_bytes)
@@ -159,6 +163,7 @@ class SnapshotStore:
         """
         self._check_open()
         self._check_newer(manifest.point)
+
         former = self._receiver
         if former is not None:
             if former.manifest == manifest and not former.failed:
@@ -184,6 +189,7 @@ class SnapshotStore:
     async def _close(self, opened: bool) -> None:
         async with self._opening:
             steps = self._closing_steps(opened)
+
         failure: Exception | None = None
         for step in steps:
             try:
@@ -218,24 +224,28 @@ class SnapshotStore:
         if self._newest is None:
             return
         newest = self._newest.point.last
-        if point.last.index < newest.index or (point.last.index == newest.index and point.last != newest):
+        conflicts = point.last.index == newest.index and point.last != newest
+        if point.last.index < newest.index or conflicts:
             raise ValueError(f"a snapshot at {point.last} cannot follow the one at {newest}")
 
-    async def _publish(self, point: SnapshotPoint, durable: Callable[[], Deferred[Manifest]]) -> Manifest:
+    async def _publish(self, point: SnapshotPoint, make_durable: Callable[[], Deferred[Manifest]]) -> Manifest:
+        """Make a written or received snapshot durable, record it as the newest one, and delete old ones."""
         self._check_newer(point)
-        manifest = await durable()
+        manifest = await make_durable()
+
         if manifest.point.last not in self._positions:
             self._positions.append(manifest.point.last)
             self._positions.sort(key=lambda position: position.index)
         if self._newest is None or manifest.point.last.index >= self._newest.point.last.index:
             self._newest = manifest
-        await self._prune()
+
+        await self._prune(self._keep)
         return manifest
 
     def reclaim(self) -> Deferred[None]:
         """Free disk space: delete all snapshots except the newest and those being read."""
         self._check_open()
-        return uncancelled(self._prune(1))
+        return uncancelled(self._prune(keep=1))
 
     @property
     def reserved_bytes(self) -> int:
@@ -256,10 +266,13 @@ class SnapshotStore:
             self._reservation_failure_logged = True
             self._log.warn("Disk space for the next snapshot could not be reserved: {error}", error=failure.value)
 
-    async def _prune(self, keep: int = 0) -> None:
-        """Delete snapshots beyond the number to keep. If this fails, the store keeps working, and retries later."""
+    async def _prune(self, keep: int) -> None:
+        """Delete all snapshots except the newest ``keep`` ones, and those that are being read.
+
+        If this fails, the store keeps working, and retries later.
+        """
         try:
-            for position in self._positions[: -(keep or self._keep)]:
+            for position in self._positions[:-keep]:
                 if self._readers[position]:
                     continue
                 await self._executor.run(self._directory.remove, position)

@@ -38,8 +38,9 @@ def _check_read(manifest: Manifest, part: int, offset: int, size: int) -> None:
     """
     if not 0 <= part < len(manifest.parts):
         raise ValueError(f"there is no part {part}; the snapshot has {len(manifest.parts)} parts")
-    if not 0 <= offset <= manifest.parts[part][0] or size < 1:
-        raise ValueError(f"{size} bytes at offset {offset} exceed part {part}, which has {manifest.parts[part][0]}")
+    part_size, _ = manifest.parts[part]
+    if not 0 <= offset <= part_size or size < 1:
+        raise ValueError(f"{size} bytes at offset {offset} exceed part {part}, which has {part_size}")
 
 
 def _check_receive(manifest: Manifest, position: tuple[int, int], part: int, offset: int, data: bytes) -> None:
@@ -51,13 +52,18 @@ def _check_receive(manifest: Manifest, position: tuple[int, int], part: int, off
         raise ValueError(f"expected offset {position[1]} of part {position[0]}, not offset {offset} of part {part}")
     if part >= len(manifest.parts):
         raise ValueError("the snapshot is complete")
-    left = manifest.parts[part][0] - offset
+
+    part_size, _ = manifest.parts[part]
+    left = part_size - offset
     if not 0 < len(data) <= left:
         raise ValueError(f"received {len(data)} bytes for part {part}, which has only {left} left")
 
 
 class _Unpublished:
-    """What a writer and a receiver share: their snapshot is published or aborted, and the store is notified once."""
+    """The base class of :class:`Writer` and :class:`Receiver`: a snapshot that is still being stored.
+
+    The snapshot is either published or aborted. In both cases, the store is notified once, through ``ended``.
+    """
 
     _parts: PartsWriter | PartsReceiver
 
@@ -77,7 +83,8 @@ class _Unpublished:
     async def _abort(self) -> None:
         try:
             await self._executor.run(self._parts.discard)
-        finally:  # the next opening deletes any leftovers
+        finally:
+            # The snapshot ends even if its files could not be deleted. The store deletes them when it is next opened.
             self._end()
 
     def _end(self) -> None:
@@ -162,6 +169,7 @@ class Writer(_Unpublished):
         return manifest
 
     def _publish_parts(self, frames: list[bytes]) -> Manifest:
+        """Publish the snapshot, on the executor, unless a write that was still queued has failed meanwhile."""
         if self._failure is not None:
             raise self._failure
         return self._parts.publish(frames, self._point)
@@ -264,12 +272,18 @@ class Receiver(_Unpublished):
             self._state = "failed"
             raise
         except ValueError:
+            # The completed part does not match the manifest, so it has to be sent again.
             self.position = (part, 0)
             raise
         finally:
             self._busy = False
+
         end = offset + len(data)
-        self.position = (part, end) if end < self.manifest.parts[part][0] else (part + 1, 0)
+        part_size, _ = self.manifest.parts[part]
+        if end < part_size:
+            self.position = (part, end)
+        else:
+            self.position = (part + 1, 0)
 
     def publish(self) -> Deferred[Manifest]:
         """See :meth:`ISnapshotReceiver.publish`."""

@@ -28,6 +28,18 @@ _TMP = ".tmp"
 _NAME = re.compile(r"(0|[1-9][0-9]{0,18})-(0|[1-9][0-9]{0,18})")
 
 
+def _parse_name(name: str) -> LogId | None:
+    """Return the position in the name of a published snapshot, or None if it is not such a name."""
+    match = _NAME.fullmatch(name)
+    if match is None:
+        return None
+    index = int(match[1])
+    term = int(match[2])
+    if 0 < index <= MAX_INDEX and term <= MAX_TERM:
+        return LogId(term, index)
+    return None
+
+
 class SnapshotDirectory:
     """The directory of all snapshots of a node.
 
@@ -62,13 +74,17 @@ class SnapshotDirectory:
         sync_parent(files, self._path)
         files.mkdir(self.root)
         files.sync_dir(self._path)
-        files.list(self.root)  # refuses a symbolic link, before the lock is written through it
+
+        # Listing fails for a symbolic link. That has to be noticed before the lock file is written through the link.
+        files.list(self.root)
         self._lock = files.lock(posixpath.join(self.root, _LOCK))
+
         try:
             names = files.list(self.root)
             self.reserve.open()
             positions = self.positions(names)
             newest = self.load(positions[-1]) if positions else None
+
             for name in names:
                 if name.endswith(_TMP):
                     remove_tree(files, posixpath.join(self.root, name))
@@ -95,12 +111,11 @@ class SnapshotDirectory:
         for name in names:
             if name in (_LOCK, _RESERVE) or name.endswith(_TMP):
                 continue
-            match = _NAME.fullmatch(name)
-            index, term = map(int, match.groups()) if match else (0, 0)
-            if not (0 < index <= MAX_INDEX and term <= MAX_TERM):
+            position = _parse_name(name)
+            if position is None:
                 # It may be a snapshot with a damaged name, which must not be ignored.
                 raise StorageCorrupt(posixpath.join(self.root, name), 0, "this is not a snapshot; move it elsewhere", 1)
-            positions.append(LogId(term, index))
+            positions.append(position)
         return sorted(positions, key=lambda position: (position.index, position.term))
 
     def path_of(self, position: LogId) -> str:
@@ -119,6 +134,7 @@ class SnapshotDirectory:
         directory = self.path_of(position)
         last = position.index
         path = posixpath.join(directory, _MANIFEST)
+
         if not self.files.exists(path):
             raise corrupt(path, 0, "the manifest is missing", last)
         try:
@@ -127,6 +143,7 @@ class SnapshotDirectory:
             raise corrupt(path, damage.offset, str(damage), last) from damage
         if manifest.point.last != position:
             raise corrupt(path, 0, f"it is the manifest of a snapshot at {manifest.point.last}", last)
+
         for part, (size, _) in enumerate(manifest.parts):
             check_size(self.files, posixpath.join(directory, str(part)), size, last)
         return manifest
@@ -134,7 +151,7 @@ class SnapshotDirectory:
     def begin(self, tmp: str) -> None:
         """Create an empty directory for an unfinished snapshot."""
         self.discard(tmp)
-        self.reserve.give(1)
+        self.reserve.give(1)  # the directory itself takes a block
         self.files.mkdir(tmp)
 
     def publish(self, tmp: str, manifest: Manifest) -> Manifest:
@@ -148,11 +165,13 @@ class SnapshotDirectory:
             former = self.load(position)
             self.discard(tmp)
             return former
+
         sealed = seal_manifest(manifest)
         self.reserve.give(len(sealed))
         with synced(self.files.create(posixpath.join(tmp, _MANIFEST))) as file:
             file.write(0, sealed)
         self.files.sync_dir(tmp)
+
         self.files.rename(tmp, target)
         self.files.sync_dir(self.root)
         return manifest
@@ -240,7 +259,10 @@ class PartsWriter(_Unfinished):
         self._file.sync()
         self._file.close()
         self._parts.append((self._size, self._sha.digest()))
-        self._file, self._size, self._sha = None, 0, hashlib.sha256()
+
+        self._file = None
+        self._size = 0
+        self._sha = hashlib.sha256()
 
     def publish(self, frames: list[bytes], point: SnapshotPoint) -> Manifest:
         """Append the last frames, and make the snapshot durable under its final name."""
@@ -271,8 +293,12 @@ class PartsReceiver(_Unfinished):
             self._file = files.create(path)
         self._directory.reserve.give(len(data))
         self._file.write(offset, data)
-        if offset + len(data) < self._manifest.parts[part][0]:
+
+        part_size, _ = self._manifest.parts[part]
+        if offset + len(data) < part_size:
             return
+
+        # The part is complete.
         self._file.sync()
         self._close()
         try:

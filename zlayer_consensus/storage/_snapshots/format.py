@@ -85,12 +85,14 @@ class FrameReader:
                 raise ValueError("a chunk extends past the end of the part")
             if end > len(self._buffer):
                 break
+
             chunk = bytes(memoryview(self._buffer)[at + _HEADER.size : end])
             if _crc(length, chunk) != crc:
                 raise ValueError("a chunk's checksum does not match")
             chunks.append(chunk)
             self.offset += end - at
             at = end
+
         del self._buffer[:at]
         return chunks
 
@@ -154,12 +156,15 @@ def decode_manifest(data: bytes) -> Manifest:
         its canonical form.
     """
     plain = cbor.loads(data, max_items=_MAX_ITEMS)
-    if (version := validate(plain, _AnyManifest, "manifest").format) != _FORMAT:
+    version = validate(plain, _AnyManifest, "manifest").format
+    if version != _FORMAT:
         raise ValueError(f"manifest format {version} is not supported (supported: {_FORMAT})")
+
     found = validate(plain, _PlainManifest, "manifest")
     membership = Membership.from_plain(found.membership)
     point = SnapshotPoint(LogId(found.term, found.index), membership, found.time_ms, found.elapsed_ms)
     check_point(point)
+
     manifest = Manifest(point, found.parts, found.installed)
     if encode_manifest(manifest) != data:
         raise ValueError("the manifest is not in its canonical form")
@@ -193,6 +198,7 @@ def unseal_manifest(data: bytes) -> Manifest:
         raise ManifestDamage(len(data), f"{len(data)} bytes are too few for a manifest")
     magic, version, length, digest = _SEAL.unpack_from(data)
     body = data[_SEAL.size :]
+
     if magic != _MAGIC:
         raise ManifestDamage(0, "it does not begin like a manifest")
     if len(body) != length:
@@ -201,6 +207,7 @@ def unseal_manifest(data: bytes) -> Manifest:
         raise ManifestDamage(_SEAL.size, "the manifest's checksum does not match")
     if version != _FORMAT:
         raise ManifestDamage(8, f"format {version} is not supported (supported: {_FORMAT})")
+
     try:
         return decode_manifest(body)
     except ValueError as error:

@@ -37,9 +37,10 @@ def verify_part(files: IFileSystem, path: str, manifest: Manifest, part: int, bl
 
     :raises StorageCorrupt: if the part does not match the manifest.
     """
-    (size, digest) = manifest.parts[part]
+    size, digest = manifest.parts[part]
     last = manifest.point.last.index
     check_size(files, path, size, last)
+
     sha = hashlib.sha256()
     frames = FrameReader(size)
     try:
@@ -81,6 +82,7 @@ class PartsReader:
         return data
 
     def _verify(self, part: int) -> str:
+        """Verify a part, unless that was done before, and return its path."""
         path = posixpath.join(self._directory, str(part))
         if part not in self._verified:
             verify_part(self._files, path, self._manifest, part, self._block_bytes)
@@ -94,6 +96,7 @@ class PartsReader:
             if self._frames is None:
                 self._frames = FrameReader(size)
                 self._offset = 0
+
             block = self.read(self._part, self._offset, self._block_bytes)
             self._offset += len(block)
             try:
@@ -102,8 +105,9 @@ class PartsReader:
                 path = posixpath.join(self._directory, str(self._part))
                 last = self._manifest.point.last.index
                 raise corrupt(path, self._frames.offset, str(error), last) from error
+
             if self._offset == size:
-                self._part = self._part + 1
+                self._part += 1
                 self._frames = None
             if chunks:
                 return chunks
