@@ -153,7 +153,8 @@ class TimeBudget:
     def _next(self) -> None:
         """Start a new turn, and run queued work, alternating between urgent and other work."""
         self._end = None
-        here, there = self._urgent, self._waiting
+        here = self._urgent
+        there = self._waiting
         # Work that is added meanwhile belongs to the next turn, also if the clock stands still.
         for _ in range(here.size + there.size):
             if self.over:
@@ -372,4 +373,5 @@ class RefusalLog:
         if self._suppressed:
             text += " ({suppressed} more since the last such line)"
         self._log.emit(level, text, suppressed=self._suppressed, **values)
-        self._again, self._suppressed = now + next(self._pauses), 0
+        self._again = now + next(self._pauses)
+        self._suppressed = 0

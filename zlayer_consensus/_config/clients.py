@@ -132,7 +132,8 @@ class Clients:
                 callback()
 
     def _reload(self, file: _TokenFile) -> None:
-        name, path = file.client.name, file.path
+        name = file.client.name
+        path = file.path
         try:
             self._load(file)
         except ConfigError as error:

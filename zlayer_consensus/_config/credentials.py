@@ -50,7 +50,8 @@ def caller_settings(path: str) -> CallerSettings:
         clients = clients_of(file, sources)
     except InvalidValue as error:
         raise sources.error(error.key, error.value, error.rule) from None
-    node, members = file.node, file.cluster.members
+    node = file.node
+    members = file.cluster.members
     own = [each for each in members if (each.name == node.name != "") or (each.node_id == node.id != 0)]
     addresses = dict.fromkeys([file.advertise.client, *(each.client_address for each in (*own, *members))])
     return CallerSettings(list(filter(None, addresses)), tls, clients.operators_token() if clients else "")

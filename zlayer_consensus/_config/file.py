@@ -180,10 +180,12 @@ def _override(document: dict[str, Any], environment: Mapping[str, str]) -> dict[
     found = {}
     for variable in setting_variables(environment):
         *tables, last = variable.removeprefix(_VARIABLE).split("__")
-        table, path = document, ""
+        table = document
+        path = ""
         for part in tables:
             name = _key(table, part)
-            table, path = table.setdefault(name, {}), f"{path}{name}."
+            table = table.setdefault(name, {})
+            path = f"{path}{name}."
             if not isinstance(table, dict):
                 break  # the file has a value where a table belongs, which is refused later
         else:

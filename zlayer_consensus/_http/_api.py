@@ -157,7 +157,8 @@ class Options:
         """Whether the node may read its own state, without a leader. ``consistency`` is the older way to say so."""
         if self.raw("consistency") == b"lease":
             raise bad("consistency", "lease reads are not offered; use linearizable or stale", "lease_reads_refused")
-        stale, consistency = self.choice("stale", ("yes", "no")), self.choice("consistency", ("linearizable", "stale"))
+        stale = self.choice("stale", ("yes", "no"))
+        consistency = self.choice("consistency", ("linearizable", "stale"))
         if stale and consistency:
             raise bad("stale", "stale and consistency cannot be combined")
         return stale == "yes" or consistency == "stale"
@@ -184,7 +185,8 @@ def write_options(head: Head) -> dict[str, Any]:
     :raises ApiError: 400.
     """
     keywords = read_options(head)
-    session, sequence = head.values(b"x-zlayer-session"), head.values(b"x-zlayer-sequence")
+    session = head.values(b"x-zlayer-session")
+    sequence = head.values(b"x-zlayer-sequence")
     if session or sequence:
         keywords["session"] = _header_number("X-ZLayer-Session", session)
         keywords["sequence"] = _header_number("X-ZLayer-Sequence", sequence)

@@ -77,7 +77,8 @@ class Channel:
 
     def disconnected(self, reason: Failure) -> None:
         """Notify the resource that the connection has ended before the response."""
-        producer, self._producer = self._producer, None
+        producer = self._producer
+        self._producer = None
         if producer is not None:
             producer.stopProducing()
         self._request.producer = None  # it refers to the request, and the cycle would keep the connection
@@ -130,7 +131,8 @@ class Channel:
 
     def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Let a producer write the response at the client's pace."""
-        self._producer, self._pushes = producer, streaming
+        self._producer = producer
+        self._pushes = streaming
         if not streaming:
             self.resume()
         elif self.connection.blocked:

@@ -136,7 +136,9 @@ def _parse_head(text: bytes) -> _ParsedHead:
     fields = _HeadFields()
     parser = HttpRequestParser(fields)
     _feed(parser, text)
-    method, target, headers = parser.get_method(), fields.target, fields.headers
+    method = parser.get_method()
+    target = fields.target
+    headers = fields.headers
     if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
         raise HttpRefusal(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
     # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
@@ -257,7 +259,8 @@ class _ChunkDecoder:
 
     def decode(self, new: bytearray) -> int:
         """Decode input up to the end of the body, and return the number of bytes consumed."""
-        data, start = self._tail + new, 2
+        data = self._tail + new
+        start = 2
         # Only an empty line can end the body, so the parser is given the input up to each of them.
         while start < len(data) and not self.body.complete:
             empty_line = data.find(b"\n\r\n", start - 2)

@@ -138,7 +138,8 @@ class Names:
         return resolution
 
     def _use(self, host: str) -> _Name:
-        name, now = self._names.setdefault(host, _Name()), self._reactor.seconds()
+        name = self._names.setdefault(host, _Name())
+        now = self._reactor.seconds()
         if name.started_at is None and now >= name.due:
             self._look_up(host, name, now)
         return name
@@ -181,11 +182,13 @@ class Names:
         """Store a result. On failure keep the last good one: name servers fail more often than peers move."""
         name.started_at = None
         name.due = self._reactor.seconds() + (_CACHE_SECONDS if found else _RETRY_SECONDS)
-        name.found, name.reason = found or name.found, reason
+        name.found = found or name.found
+        name.reason = reason
         if found and name.warned:
             name.warned = False
             _log.info("The name {host} can be looked up again", host=host)
-        waiting, name.waiting = name.waiting, []
+        waiting = name.waiting
+        name.waiting = []
         for deliver in waiting:
             deliver()
 

@@ -196,7 +196,8 @@ class Connection(Protocol):
 
     def resumeProducing(self) -> None:
         """Resume, because the client has read all that was written."""
-        self.blocked, self._unsent = False, 0
+        self.blocked = False
+        self._unsent = 0
         if self._channel is not None:
             self._channel.resume()
         elif self.state is State.FLUSHING:
@@ -220,7 +221,9 @@ class Connection(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Notify the protocol, resource or route that is serving this connection."""
-        upgraded, channel, result = self._upgraded, self._channel, self._result
+        upgraded = self._upgraded
+        channel = self._channel
+        result = self._result
         self._upgraded = self._channel = self._result = None  # they refer to this connection
         self._set_closed()
         if upgraded is not None:
@@ -229,7 +232,8 @@ class Connection(Protocol):
             channel.disconnected(reason)
         elif result is not None:
             result.cancel()
-        on_close, self.on_close = self.on_close, None
+        on_close = self.on_close
+        self.on_close = None
         if on_close is not None:
             on_close()
 
@@ -267,7 +271,8 @@ class Connection(Protocol):
                 self.close()
 
     def _read_head(self) -> None:
-        parser, limits = self._parser, self.site.limits
+        parser = self._parser
+        limits = self.site.limits
         if self._is_new and self.site.http2 and HTTP2_PREFACE.startswith(parser.buffer[: len(HTTP2_PREFACE)]):
             if len(parser.buffer) >= len(HTTP2_PREFACE):
                 self._start_http2(self.site.http2(self))
@@ -280,7 +285,8 @@ class Connection(Protocol):
                 self._set_timeout(limits.headers_timeout)
             return
         route = self._route = self.site.route(head)
-        length, limit = parser.length, route.body_limit
+        length = parser.length
+        limit = route.body_limit
         if length is not None and length > limit:
             raise HttpRefusal(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
         self.state = State.BODY
@@ -295,7 +301,8 @@ class Connection(Protocol):
         self._set_timeout(limits.body_timeout + (length / limits.body_rate if length and limits.body_rate else 0))
 
     def _read_body(self) -> None:
-        parser, site = self._parser, self.site
+        parser = self._parser
+        site = self.site
         while (body := parser.read_body(self._route.body_limit)) is None:
             if not parser.has_chunks:
                 if not site.limits.body_rate:
@@ -331,7 +338,10 @@ class Connection(Protocol):
     # Responding
 
     def _execute(self) -> None:
-        head, route, body, self._body = self._head, self._route, self._body, b""
+        head = self._head
+        route = self._route
+        body = self._body
+        self._body = b""
         assert head is not None
         self.state = State.RESPONDING
         self.site.mark(self, busy=True)
@@ -438,7 +448,9 @@ class Connection(Protocol):
         if self._slot is not None:
             self.site.admission.leave(self._slot, self._route.client or self.network)
         self._head = self._slot = None
-        self._route, self._body, self._is_stream = _NO_ROUTE, b"", False
+        self._route = _NO_ROUTE
+        self._body = b""
+        self._is_stream = False
         self._parser.head_memory = 0
 
     def upgrade(self, headers: bytes, protocol: IProtocol) -> None:
@@ -467,7 +479,9 @@ class Connection(Protocol):
     def _hand_over(self, state: State, protocol: IProtocol) -> None:
         self._forget_request()
         self._account()
-        self.state, self._upgraded, self._channel = state, protocol, None
+        self.state = state
+        self._upgraded = protocol
+        self._channel = None
         self.transport.unregisterProducer()
         protocol.makeConnection(self.transport)
 

@@ -75,7 +75,8 @@ class Outflow:
     def resumeProducing(self) -> None:
         """Resume writing: the buffer is empty."""
         self.paused = False
-        waiting, self._waiting = self._waiting, None
+        waiting = self._waiting
+        self._waiting = None
         if waiting is not None and not waiting.called:
             waiting.callback(None)
 
@@ -174,7 +175,10 @@ class Stream(Resource):
                 self._response.callback(HttpResponse(200, header_lines(self._headers), result))
             return
         # The request refers to this resource. The cycle would keep the connection's buffer until a full collection.
-        request, outflow, self._request, self._outflow = self._request, self._outflow, None, None
+        request = self._request
+        outflow = self._outflow
+        self._request = None
+        self._outflow = None
         if outflow is None or request.channel is None:  # the client has disconnected
             return
         outflow.close()

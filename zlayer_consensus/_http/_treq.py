@@ -76,7 +76,8 @@ class BytesProducer:
     def _write(self) -> None:
         self._progressed(self.length - len(self._rest))
         while (consumer := self._consumer) is not None and not self._paused:
-            chunk, self._rest = bytes(self._rest[:_CHUNK]), self._rest[_CHUNK:]
+            chunk = bytes(self._rest[:_CHUNK])
+            self._rest = self._rest[_CHUNK:]
             if self._rest:
                 consumer.write(chunk)
             else:

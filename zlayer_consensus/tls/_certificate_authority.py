@@ -120,7 +120,8 @@ class CertificateAuthority:
         :raises ConfigError: if this CA has never issued a certificate for one of the names. Nothing is changed in that
             case.
         """
-        issued, names = self._issued(), set(names)
+        issued = self._issued()
+        names = set(names)
         for name in names - set(map(_name_in, issued)):
             raise ConfigError("name", name, f"has never had a certificate from the authority in {self._folder}")
         keys = [each.public_key() for each in issued if _name_in(each) in names]
@@ -318,7 +319,8 @@ def _write(
         with suppress(PermissionError):
             os.chown(path, before.st_uid, before.st_gid)
     if authority is not None:
-        path, added = os.path.join(folder, AUTHORITY), authority.public_bytes(Encoding.PEM)
+        path = os.path.join(folder, AUTHORITY)
+        added = authority.public_bytes(Encoding.PEM)
         known = read_file("authority", path) if os.path.exists(path) else b""
         if added not in known:
             replace_file(path, known + added)

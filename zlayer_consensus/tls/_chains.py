@@ -77,7 +77,8 @@ def verified_path(
 
     :raises OpenSSL.crypto.X509StoreContextError: if there is no path at all.
     """
-    path, moment = None, now
+    path = None
+    moment = now
     with suppress(crypto.X509StoreContextError, OverflowError):  # a certificate may be valid until the year 9999
         while True:  # each path expires later than the one before
             later = _path(chain, authorities, moment)
@@ -126,7 +127,8 @@ def _has_purpose(certificate: x509.Certificate, depth: int, of_server: bool) -> 
 
 def _is_weak(certificate: x509.Certificate, *, is_trusted: bool) -> bool:
     """Apply OpenSSL's security level 2, which is 112 bits. The signature of a trusted CA does not matter."""
-    key, digest = certificate.public_key(), None if is_trusted else certificate.signature_hash_algorithm
+    key = certificate.public_key()
+    digest = None if is_trusted else certificate.signature_hash_algorithm
     least = 224 if isinstance(key, ec.EllipticCurvePublicKey) else 2048
     return getattr(key, "key_size", least) < least or (digest is not None and digest.digest_size < 28)
 

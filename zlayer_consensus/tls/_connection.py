@@ -150,7 +150,8 @@ class TlsConnection(SSL.Connection):
         """
         if self._needs_input:
             raise SSL.WantReadError
-        parts, room = [super().recv(bufsiz, flags)], bufsiz
+        parts = [super().recv(bufsiz, flags)]
+        room = bufsiz
         try:
             while room := room - len(parts[-1]):
                 parts.append(super().recv(room))
@@ -174,8 +175,10 @@ class TlsConnection(SSL.Connection):
             return
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
-        self._over, self._problem = True, problem
-        waiting, self._waiting = self._waiting, []
+        self._over = True
+        self._problem = problem
+        waiting = self._waiting
+        self._waiting = []
         for each in waiting:
             each.callback(None) if problem is None else each.errback(problem)
 

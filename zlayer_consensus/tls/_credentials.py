@@ -127,7 +127,8 @@ class ListenerTls:
     @property
     def warning(self) -> str:
         """A sentence if the certificate is not valid now, or expires soon; otherwise empty."""
-        now, expires = self._time(), self.expires
+        now = self._time()
+        expires = self.expires
         if invalid := self._loaded.invalid(now):
             problem = f"{invalid}: new connections fail"
         elif expires - now < _EXPIRY_WARNING:

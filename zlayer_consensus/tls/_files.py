@@ -108,7 +108,10 @@ class WatchedFiles(Generic[_T]):
                 self.problem = str(error) if isinstance(error, ConfigError) else unforeseen
             self._failed = True
             return False
-        self.content, self._stamps, self._failed, self.problem = content, stamps, False, ""
+        self.content = content
+        self._stamps = stamps
+        self._failed = False
+        self.problem = ""
         return True
 
     def _stamps_now(self) -> object:

@@ -120,7 +120,8 @@ class _Caller(BufferingTLSTransport):
         self._count()
 
     def _handshake_done(self, _: None) -> None:
-        self._established, self._memory = True, 0
+        self._established = True
+        self._memory = 0
 
     def _handshake_failed(self, failure: Failure) -> None:
         if isinstance(failure.value, HandshakeFailed):  # a caller that just disconnects may be a port check
@@ -128,7 +129,8 @@ class _Caller(BufferingTLSTransport):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Free the memory."""
-        self._input, self._memory = b"", 0
+        self._input = b""
+        self._memory = 0
         self._count()
         self.unregisterProducer()  # Twisted keeps it, and the cycle would keep the unsent data
         super().connectionLost(reason)
@@ -163,7 +165,9 @@ class _Caller(BufferingTLSTransport):
                 self.transport.resumeProducing()
 
     def _decrypt_slice(self) -> None:
-        data, end, records = self._input, self._record_left, 0
+        data = self._input
+        end = self._record_left
+        records = 0
         while end < _SLICE_BYTES and end + _HEADER_BYTES <= len(data) and records < _SLICE_RECORDS:
             # Visible only in TLS 1.2. OpenSSL would refuse each of up to 4000 renegotiation requests in the record one
             # by one, and continue.

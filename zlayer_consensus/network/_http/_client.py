@@ -67,7 +67,8 @@ class _Peer:
 
     def headers(self, envelope: Envelope, authorization: bytes | None) -> Headers:
         """Return the headers of a request; they are built again when an identity, the version or the token changes."""
-        cached, key = self._headers, (envelope, self.version, authorization)
+        cached = self._headers
+        key = (envelope, self.version, authorization)
         if cached is None or cached[0] != key:
             headers = Headers({b"Content-Type": [CBOR]})
             for name, value in caller_headers(*key):
@@ -239,7 +240,8 @@ class HttpNetwork:
         if self._stop_waiters is not None:
             self._stop_waiters.append(done)
             return done
-        self._stopped, self._stop_waiters = True, [done]
+        self._stopped = True
+        self._stop_waiters = [done]
         for call in list(self._calls):
             call.abandon("this network was stopped")
         _ = Deferred.fromCoroutine(self._close()).addBoth(self._closed)
@@ -253,7 +255,8 @@ class HttpNetwork:
             await pool.closeCachedConnections()
 
     def _closed(self, result: Failure | None) -> None:
-        waiters, self._stop_waiters = self._stop_waiters or [], None
+        waiters = self._stop_waiters or []
+        self._stop_waiters = None
         for waiter in waiters:
             waiter.callback(result)
 
@@ -284,7 +287,8 @@ class _Call:
         self._body = BytesProducer(body, self._uploaded)
         self._progress = progress
         self._traffic = traffic
-        self._worked_at, self._ends_at = -math.inf, math.inf
+        self._worked_at = -math.inf
+        self._ends_at = math.inf
         self._progressed_at: float | None = None
         """When more of the request was last sent, or more of the reply arrived; None until connected."""
         self._deadline: IDelayedCall | None = None
@@ -297,7 +301,9 @@ class _Call:
         :param died: called with the address and the start of the silence, if the call times out after connecting.
         """
         self._calls[self] = None
-        self._clock, self._timeout, self._died = clock, timeout, died
+        self._clock = clock
+        self._timeout = timeout
+        self._died = died
         self._deadline = clock.callLater(timeout, self._timed_out)
 
     def progressed(self, *, confirmed: bool = True) -> None:
@@ -322,7 +328,8 @@ class _Call:
         """
         if self._body.length > _SMALL_BYTES or self.endpoint.lane == "forward":
             return
-        deadline, now = self._deadline, self._clock.seconds()
+        deadline = self._deadline
+        now = self._clock.seconds()
         if (
             self._progressed_at is not None
             and self._worked_at < silent_since
@@ -415,10 +422,12 @@ class _Call:
 
     def _disconnect(self) -> None:
         """Close the connection if the call still uses it."""
-        exchange, self._exchange = self._exchange, None
+        exchange = self._exchange
+        self._exchange = None
         if exchange is not None:
             exchange.cancel()
-        reader, self._reader = self._reader, None
+        reader = self._reader
+        self._reader = None
         if reader is not None:
             reader.disconnect()
 

@@ -79,8 +79,11 @@ class PeerToken:
             if error.rule != self._problem:
                 text = "{path} {rule}. Until that is corrected, this node neither sends nor accepts the members' token"
                 _log.error(text, path=self._path, rule=error.rule)
-            self._tokens, self._problem = [], error.rule
+            self._tokens = []
+            self._problem = error.rule
         else:
             if tokens != self._tokens:
                 _log.info("The members' tokens are those now in {path}", path=self._path)
-            self._tokens, self._problem, self._stamp = tokens, "", stamp
+            self._tokens = tokens
+            self._problem = ""
+            self._stamp = stamp

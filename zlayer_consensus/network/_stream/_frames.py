@@ -161,7 +161,8 @@ class FrameReader:
             self._wait_for(HEADER_BYTES + size)
         else:
             self._skip = end - len(data)
-            self._data, self.buffered = b"", 0
+            self._data = b""
+            self.buffered = 0
         return None
 
     def close(self) -> None:

@@ -229,7 +229,9 @@ class StreamPool:
             traffic=self._traffic,
         )
         stream = await self._connect(address, envelope, make_stream)
-        link.stream, link.attempt, link.bypassed = stream, None, False
+        link.stream = stream
+        link.attempt = None
+        link.bypassed = False
         self._streams[stream] = None
         self._logged.discard(address)
         self._schedule_check(self._clock.seconds() + self._idle_timeout)

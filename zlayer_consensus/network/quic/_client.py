@@ -83,7 +83,9 @@ class QuicNetwork(StreamNetwork):
         stopped = super().stop()
         if self._keep_alive is not None:
             self._keep_alive.cancel()
-        ports, self._ports, self._keep_alive = self._ports.values(), {}, None
+        ports = self._ports.values()
+        self._ports = {}
+        self._keep_alive = None
         closed: Deferred[None] = Deferred()
         closing = gatherResults([self._ports_closed, *(port.close("this network was stopped") for port in ports)])
         self._ports_closed = closing.addCallback(lambda _: closed.callback(None))
@@ -105,7 +107,8 @@ class QuicNetwork(StreamNetwork):
             if not accepted.called:
                 accepted.errback(ConnectionError(reason))
 
-        tls, port = self._peer_tls, self._port_for(peer.host)
+        tls = self._peer_tls
+        port = self._port_for(peer.host)
         connection = Connection(Quic(tls), port, self._clock, tls, envelope.target_name, greeted=greeted, ended=ended)
         self._connections[connection] = tcp
         tcp.dependents.add(stream)

@@ -73,7 +73,8 @@ class QueueAwareCubic(QuicCongestionControl):
 
     def on_packet_acked(self, *, now: float, packet: QuicSentPacket) -> None:
         """Raise the window, if the sender uses it."""
-        size, window = packet.sent_bytes, self._window
+        size = packet.sent_bytes
+        window = self._window
         used = 2 * self.bytes_in_flight >= window
         self.bytes_in_flight -= size
         self._settled += 1
@@ -82,7 +83,8 @@ class QueueAwareCubic(QuicCongestionControl):
         if now < self._peak_at or self._has_queue():
             self._growth = _FAST_GROWTH
             if self._peak_at == -math.inf:
-                self._peak, self._peak_at = window, now
+                self._peak = window
+                self._peak_at = now
             target = self._peak + _C * self._packet * (now - self._peak_at) ** 3
             growth = min(_FAST_GROWTH, max(target - window, _RENO_GROWTH * self._packet) / window)
         else:
@@ -111,13 +113,15 @@ class QueueAwareCubic(QuicCongestionControl):
     def on_persistent_congestion(self) -> None:
         """Start again, because nothing has arrived for several round trips."""
         self._set_window(0)
-        self._growth, self._peak_at = 1.0, -math.inf
+        self._growth = 1.0
+        self._peak_at = -math.inf
 
     def _base_rtt(self) -> float:
         return min(self._shortest, self._shortest_before)
 
     def _has_queue(self) -> bool:
-        rtt, base = min(self._recent), self._base_rtt()
+        rtt = min(self._recent)
+        base = self._base_rtt()
         wait = rtt - base
         if wait <= max(_QUEUE_FRACTION * base, _QUEUE_SECONDS):
             return False
@@ -126,7 +130,8 @@ class QueueAwareCubic(QuicCongestionControl):
     def _reduce(self, now: float, factor: float) -> None:
         # A flow that has not reached its last peak yields more, so that a new flow gets its share sooner.
         self._peak = self._window * (1 if self._window >= self._peak else (1 + factor) / 2)
-        self._reduced_at, self._growth = now, _FAST_GROWTH
+        self._reduced_at = now
+        self._growth = _FAST_GROWTH
         self._set_window(factor * self._window)
         self._peak_at = now + math.cbrt((self._peak - self._window) / self._packet / _C)
         self._losses.clear()

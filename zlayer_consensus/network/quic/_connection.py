@@ -165,7 +165,9 @@ class Connection:
             self._quic.close(reason_phrase=for_peer[:200])
             self._transmit(self._clock.seconds())
         self._quic.release()
-        self._written, self._held, self._partial = [], {}, {}
+        self._written = []
+        self._held = {}
+        self._partial = {}
         self._ended(self, reason)
         if self._protocol is not None:
             self._protocol.connectionLost(Failure(ConnectionLost(reason)))
@@ -285,11 +287,13 @@ class Connection:
 
     def _work(self) -> None:
         """Do everything that is due."""
-        self._timer, self._timer_at = None, math.inf
+        self._timer = None
+        self._timer_at = math.inf
         self._deliver()
         if not self._open:
             return
-        quic, now = self._quic, self._clock.seconds()
+        quic = self._quic
+        now = self._clock.seconds()
         try:
             quic.handle_timer(now)
             self._send(now)
@@ -311,11 +315,14 @@ class Connection:
             self._datagrams = 0
             quic.request_key_update()
         if now >= self._copies_at:
-            copies, self._copies, self._copies_at = self._copies, [], math.inf
+            copies = self._copies
+            self._copies = []
+            self._copies_at = math.inf
             for segment in copies:
                 self._send_alone(segment)
         if self._written and self.certified:
-            data, self._written = b"".join(self._written), []
+            data = b"".join(self._written)
+            self._written = []
             for start in range(0, len(data), _SEGMENT_BYTES):
                 self._send_segment(data[start : start + _SEGMENT_BYTES], len(data) <= _SMALL_BYTES, now)
         self._transmit(now)

@@ -110,9 +110,11 @@ class QuicListener:
         is_initial = header.packet_type == QuicPacketType.INITIAL and header.version == VERSION
         if self._closed or not is_initial or len(datagram) < SMALLEST_MAX_DATAGRAM_SIZE:
             return
-        now, host = self._clock.seconds(), address[0]
+        now = self._clock.seconds()
+        host = address[0]
         if now >= self._second_ends:
-            self._second_ends, self._retries = now + 1, 0
+            self._second_ends = now + 1
+            self._retries = 0
             self._handshakes.clear()
         if not header.token:
             self._retry(header, address, now)
@@ -140,7 +142,8 @@ class QuicListener:
         if self._retries > _RETRIES:
             self._log_refusal(address[0], "too many first datagrams arrive, possibly from forged addresses")
             return
-        original, ours = header.destination_cid, os.urandom(ID_BYTES)
+        original = header.destination_cid
+        ours = os.urandom(ID_BYTES)
         token = self._tokens.create_token(
             address=address, original_destination_connection_id=original, retry_source_connection_id=ours, now=now
         )
