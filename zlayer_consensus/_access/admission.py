@@ -140,7 +140,8 @@ class TimeBudget:
 
         :param caller: the client that the work is for. Callers take turns; the work of each is done in order.
         """
-        (self._urgent if urgent else self._waiting).add(work, caller)
+        queue = self._urgent if urgent else self._waiting
+        queue.add(work, caller)
         if self._end is None:
             _ = self.over  # starts the clock, and so schedules the next turn
 
@@ -159,7 +160,8 @@ class TimeBudget:
         for _ in range(here.size + there.size):
             if self.over:
                 break
-            (here if here.size else there).take()()
+            queue = here if here.size else there
+            queue.take()()
             here, there = there, here
 
 
@@ -366,7 +368,8 @@ class RefusalLog:
         values = {name: value() if callable(value) else value for name, value in fields.items()}
         reason = values.get("reason", text)
         if reason != self._reason:
-            self._reason, self._pauses = reason, backoff(_MIN_LOG_INTERVAL, _MAX_LOG_INTERVAL)
+            self._reason = reason
+            self._pauses = backoff(_MIN_LOG_INTERVAL, _MAX_LOG_INTERVAL)
         elif now < self._again:
             self._suppressed += 1
             return

@@ -84,7 +84,8 @@ def verified_path(
             later = _path(chain, authorities, moment)
             if any(each.not_valid_before_utc > now for each in later):
                 break
-            path, moment = later, first_to_expire(later).not_valid_after_utc + timedelta(seconds=1)
+            moment = first_to_expire(later).not_valid_after_utc + timedelta(seconds=1)
+            path = later
     return path or _path(chain, authorities, None)
 
 
@@ -184,7 +185,8 @@ def handshake_problem(server: SSL.Context, client: SSL.Context, *, mutual: bool)
         refusals.append(f"as {role}, {refusal(certificate.to_cryptography(), depth, error)}")
         return False
 
-    calling, serving = SSL.Connection(client), SSL.Connection(server)
+    calling = SSL.Connection(client)
+    serving = SSL.Connection(server)
     calling.set_connect_state()
     calling.set_verify(SSL.VERIFY_PEER, check)
     serving.set_accept_state()

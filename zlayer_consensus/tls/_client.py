@@ -134,5 +134,6 @@ class TlsLayer:
         except (SSL.WantReadError, SSL.ZeroReturnError):  # the end of the socket follows the second
             pass
         except SSL.Error as error:
-            self.problem, self.is_refused = tls_reason(error), refuses_certificate(error)
+            self.problem = tls_reason(error)
+            self.is_refused = refuses_certificate(error)
         return b"".join(parts)

@@ -100,7 +100,10 @@ def verify_certificate(
 def is_valid_for(certificate: x509.Certificate, host: str) -> bool:
     """Return whether a certificate is valid for a server with this host name or IP address."""
     try:
-        (verify_certificate_ip_address if is_ip_address(host) else verify_certificate_hostname)(certificate, host)
+        if is_ip_address(host):
+            verify_certificate_ip_address(certificate, host)
+        else:
+            verify_certificate_hostname(certificate, host)
     except (VerificationError, CertificateError):
         return False
     return True

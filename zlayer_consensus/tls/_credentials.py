@@ -136,7 +136,8 @@ class ListenerTls:
         else:
             return ""
         whose = f"{self.certificate}, or its authority,"
-        if (first := self._loaded.first_to_expire) != self._loaded.chain[0] and expires - now < _EXPIRY_WARNING:
+        first = self._loaded.first_to_expire
+        if first != self._loaded.chain[0] and expires - now < _EXPIRY_WARNING:
             whose = f"{self.certificate} depends on the authority {describe(first)}, which"
         return f"The certificate for {self.callers} in {whose} {problem}. Replace the file; a restart is not necessary"
 
@@ -222,8 +223,10 @@ class ListenerTls:
             trust(context.get_cert_store(), authorities)
             context.set_verify(SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT, self._check)
         path, others = self._dependencies(chain, authorities)
-        if self._with_key and (problem := self._handshake_problem(context, path)):
-            raise ConfigError("certificate", self.certificate, f"fails in a handshake: {problem}")
+        if self._with_key:
+            problem = self._handshake_problem(context, path)
+            if problem:
+                raise ConfigError("certificate", self.certificate, f"fails in a handshake: {problem}")
         valid_from = max(each.not_valid_before_utc for each in path)
         key = read_private_key(self.key, chain[0], self.certificate) if self._with_key else None
         return _Loaded(chain, authorities, path, valid_from, first_to_expire([*path, *others]), context, key)
@@ -242,7 +245,8 @@ class ListenerTls:
 
     def _check_replacement(self, loaded: _Loaded) -> None:
         now = self._time()
-        if (invalid := loaded.invalid(now)) and not self._loaded.invalid(now):
+        invalid = loaded.invalid(now)
+        if invalid and not self._loaded.invalid(now):
             raise ConfigError("certificate", self.certificate, f"it, or an authority that it depends on, {invalid}")
         self._refuse_revoked(loaded)
 

@@ -57,7 +57,8 @@ def _read(field: str, path: str) -> tuple[bytes, int]:
         return content, 0o600
     try:
         with open(path, "rb") as file:
-            data, mode = file.read(_LARGEST_FILE + 1), os.fstat(file.fileno()).st_mode
+            data = file.read(_LARGEST_FILE + 1)
+            mode = os.fstat(file.fileno()).st_mode
     except OSError as error:
         raise ConfigError(field, shown, f"cannot be read: {error.strerror or error}") from None
     if len(data) > _LARGEST_FILE:

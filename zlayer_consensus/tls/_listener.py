@@ -177,7 +177,8 @@ class _Caller(BufferingTLSTransport):
             end += _HEADER_BYTES + (data[end + 3] << 8 | data[end + 4])
             records += 1
         size = min(end, len(data), _SLICE_BYTES)
-        self._input, self._record_left = data[size:], end - size
+        self._input = data[size:]
+        self._record_left = end - size
         self._debt += records * _BYTES_PER_RECORD
         self.factory.stopwatch.start()
         try:

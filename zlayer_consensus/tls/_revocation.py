@@ -88,12 +88,13 @@ class Revocations:
         if not self._file.refresh() or self._file.content == before:
             return False
         numbers = set[int]().union(*self._file.content.values())  # comparing the issuers takes much longer
-        revoked = [
-            connection
-            for reference in self._connections.keyrefs()  # a copy, because another thread of a client may connect now
-            if (connection := reference()) is not None
-            and any(serial[1] in numbers and self._has(serial) for serial in self._connections[connection])
-        ]
+        revoked = []
+        for reference in self._connections.keyrefs():  # a copy, because another thread of a client may connect now
+            connection = reference()
+            if connection is None:
+                continue
+            if any(serial[1] in numbers and self._has(serial) for serial in self._connections[connection]):
+                revoked.append(connection)
         abort(revoked)
         return True
 
