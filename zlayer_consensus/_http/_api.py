@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import math
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar, cast
@@ -61,7 +60,8 @@ def reply(request: IRequest, status: int, body: bytes, content_type: bytes, head
     request.setResponseCode(status)
     request.setHeader(b"content-type", content_type)
     request.setHeader(b"content-length", b"%d" % len(body))
-    for name, value in {**NO_STORE, **(headers or {})}.items():
+    other_headers = {**NO_STORE, **(headers or {})}
+    for name, value in other_headers.items():
         request.setHeader(name, value)
     return body
 
@@ -73,10 +73,10 @@ def reply_json(request: IRequest, value: Any) -> bytes:
 
 def to_json(value: Any) -> bytes:
     """Return a value as JSON, with bytes in base64."""
-    return json.dumps(value, separators=(",", ":"), allow_nan=False, default=_plain).encode() + b"\n"
+    return json.dumps(value, separators=(",", ":"), allow_nan=False, default=_json_default).encode() + b"\n"
 
 
-def _plain(value: Any) -> Any:
+def _json_default(value: Any) -> Any:
     if isinstance(value, bytes):
         return base64.b64encode(value).decode()
     if isinstance(value, set | frozenset):
@@ -98,10 +98,14 @@ class Options:
         query = target.partition(b"?")[2]
         if has_broken_escape(query):
             raise bad("query", "the query has a % that two hexadecimal digits do not follow")
-        # Twisted drops options without "=", so that ?retain would be ignored.
-        parts = query.replace(b";", b"&").split(b"&")
-        bare: list[tuple[bytes, list[bytes]]] = [(part, []) for part in parts if part and b"=" not in part]
-        for raw, values in (*parse_qs(query, keep_blank_values=True).items(), *bare):
+
+        options = list(parse_qs(query, keep_blank_values=True).items())
+        # parse_qs drops an option without "=", such as ?retain. Add those, so that they are refused and not ignored.
+        for part in query.replace(b";", b"&").split(b"&"):
+            if part and b"=" not in part:
+                options.append((part, []))
+
+        for raw, values in options:
             name = raw.decode("ascii", "backslashreplace")
             if name not in names:
                 known = ", ".join(sorted(names)) or "none"
@@ -141,16 +145,17 @@ class Options:
         value = self._values.get("timeout")
         if value is None:
             return None
-        seconds = float(value) if _SECONDS.fullmatch(value) else math.nan
-        if not 0 < seconds <= _MAX_TIMEOUT:
+        if not _SECONDS.fullmatch(value) or not 0 < float(value) <= _MAX_TIMEOUT:
             raise bad("timeout", f"timeout is a number of seconds up to {_MAX_TIMEOUT:g}, not {text_of(value)}")
-        return seconds
+        return float(value)
 
     @property
     def forward(self) -> bool | None:
         """Whether a follower may forward the request to the leader, or None for the node's configuration."""
         value = self.choice("forward", ("yes", "no"))
-        return None if value is None else value == "yes"
+        if value is None:
+            return None
+        return value == "yes"
 
     @property
     def stale(self) -> bool:
@@ -199,7 +204,7 @@ def _header_number(name: str, values: Sequence[bytes]) -> int:
     if len(values) != 1:
         raise bad(name, f"{name} is given {len(values)} times", "invalid_header")
     value = values[0]
-    if not _NUMBER.fullmatch(value) or not 0 < int(value) < 1 << 63:
+    if not _NUMBER.fullmatch(value) or not 0 < int(value) <= _MAX_INT:
         raise bad(name, f"{name} is a number from 1 to 2^63 - 1", "invalid_header")
     return int(value)
 
@@ -216,7 +221,9 @@ def not_found() -> ApiError:
 
 def text_of(value: bytes) -> str:
     """Return bytes from a client as one short printable line, in quotes, so that it is safe to log."""
-    return repr(value[:80] + (b"..." if len(value) > 80 else b""))[1:]
+    if len(value) > 80:
+        value = value[:80] + b"..."
+    return repr(value).removeprefix("b")
 
 
 def has_broken_escape(raw: bytes) -> bool:
@@ -231,7 +238,8 @@ def read_json(request: IRequest, kind: type[_Body]) -> _Body:
     """
     body: bytes = request.content.read(MAX_JSON_BYTES + 1)
     try:
-        return cast("_Body", convert(_json_object(request, body) if body else {}, kind))
+        fields = _json_object(request, body) if body else {}
+        return cast("_Body", convert(fields, kind))
     except InvalidValue as error:
         raise invalid_field(error.key[:80], error.rule) from None
 
@@ -240,11 +248,14 @@ def _json_object(request: IRequest, body: bytes) -> dict[str, Any]:
     if len(body) > MAX_JSON_BYTES:
         message = f"a JSON body has at most {MAX_JSON_BYTES} bytes"
         raise ApiError(413, "body_too_large", message, limit=MAX_JSON_BYTES)
-    kind = (request.getHeader(b"content-type") or b"").split(b";")[0].strip().lower()
-    if kind != b"application/json":
+
+    content_type = request.getHeader(b"content-type") or b""
+    media_type = content_type.split(b";")[0].strip().lower()
+    if media_type != b"application/json":
         raise ApiError(415, "unsupported_media_type", "the body must have the content type application/json")
+
     try:
-        value = json.loads(body, object_pairs_hook=_unique, **STRICT_NUMBERS)
+        value = json.loads(body, object_pairs_hook=_dict_without_duplicates, **STRICT_NUMBERS)
     except (ValueError, RecursionError) as error:
         raise ApiError(400, "invalid_json", f"the body is not valid JSON: {error}") from None
     if not isinstance(value, dict):
@@ -252,7 +263,7 @@ def _json_object(request: IRequest, body: bytes) -> dict[str, Any]:
     return value
 
 
-def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     value = dict(pairs)
     if len(value) != len(pairs):
         raise ValueError("an object has the same name twice")

@@ -46,13 +46,14 @@ class Channel:
         self.transport = head.transport
         self._request = _Request(self, parsePOSTFormSubmission=False)
         self._producer: Any = None
-        self._pushes = True
+        self._is_push_producer = True
         self._pull_queued = False
+        """Whether a call of :meth:`_pull` waits for a later turn of the event loop."""
 
     def serve(self, body: bytes, version: bytes, resource: Resource | None = None) -> None:
         """Pass the request to a resource, by default to that of the site."""
         request = self._request
-        request.chosen = resource
+        request.chosen_resource = resource
         for name, values in self.head.headers.items():
             request.requestHeaders.setRawHeaders(name, values)
         for name, value in BROWSER_HEADERS.items():
@@ -60,18 +61,21 @@ class Channel:
         request.parseCookies()
         request.content = BytesIO(body)
         request.content.seek(len(body))
+
         request.requestReceived(self.head.method, self.head.target, version)
 
     def pause(self) -> None:
         """Pause the resource's producer, because the client is not reading."""
-        if self._producer is not None and self._pushes:
+        if self._producer is not None and self._is_push_producer:
             self._producer.pauseProducing()
 
     def resume(self) -> None:
         """Resume the resource's producer."""
-        if self._producer is not None and self._pushes:
+        if self._producer is None:
+            return
+        if self._is_push_producer:
             self._producer.resumeProducing()
-        elif self._producer is not None and not self._pull_queued:
+        elif not self._pull_queued:
             self._pull_queued = True
             self.site.admission.budget.later(self._pull, caller=self.connection.network)
 
@@ -87,11 +91,11 @@ class Channel:
     def _pull(self) -> None:
         """Ask a pull producer, such as that of a static file, for one slice."""
         self._pull_queued = False
-        if self._producer is None or self._pushes or self.connection.blocked:
+        if self._producer is None or self._is_push_producer or self.connection.blocked:
             return
         try:
             self._producer.resumeProducing()
-        except Exception:  # work in a turn must not raise
+        except Exception:  # a function that was passed to TimeBudget.later must not raise
             self._request.processingFailed(Failure())
         else:
             self.resume()
@@ -132,7 +136,7 @@ class Channel:
     def registerProducer(self, producer: Any, streaming: bool) -> None:
         """Let a producer write the response at the client's pace."""
         self._producer = producer
-        self._pushes = streaming
+        self._is_push_producer = streaming
         if not streaming:
             self.resume()
         elif self.connection.blocked:
@@ -147,16 +151,16 @@ class _Request(Request):
     """A request whose errors have the form that the site chooses."""
 
     channel: Any
-    chosen: Resource | None = None
+    chosen_resource: Resource | None = None
     """The resource that renders the response, if the route has chosen one."""
 
     def process(self) -> None:
-        """Find the resource, unless it is chosen, and render it."""
-        if self.chosen is None:
+        """Render the resource that the route has chosen, or else the one that twisted.web finds for the path."""
+        if self.chosen_resource is None:
             super().process()
             return
         try:
-            self.render(self.chosen)
+            self.render(self.chosen_resource)
         except Exception:
             self.processingFailed(Failure())
 
@@ -165,9 +169,11 @@ class _Request(Request):
         channel = getattr(self, "channel", None)  # gone when the request has ended
         if channel is not None and not self.startedWriting:
             self.unregisterProducer()
-            self.write(channel.site.render_error(reason.value, channel.head).set_up(self))
+            response = channel.site.render_error(reason.value, channel.head)
+            self.write(response.set_up(self))
             self.finish()
             return reason
+
         _log.failure("A request has failed after its response had started", reason)
         if channel is not None:  # otherwise the client would mistake the partial response for a complete one
             channel.connection.abort()

@@ -113,7 +113,10 @@ class HttpResponse(NamedTuple):
         for line in self.headers.splitlines():
             name, _, value = line.partition(b": ")
             request.setHeader(name, value)
-        return b"" if request.method == b"HEAD" else self.body
+
+        if request.method == b"HEAD":
+            return b""
+        return self.body
 
 
 Response = HttpResponse | Resource
@@ -124,4 +127,9 @@ def header_lines(headers: Headers | Mapping[bytes, bytes]) -> bytes:
     """Return headers as twisted.web sends them, each ending in CRLF. Line breaks in values become spaces."""
     if not isinstance(headers, Headers):
         headers = Headers({name: [value] for name, value in headers.items()})
-    return b"".join(b"%b: %b\r\n" % (name, value) for name, values in headers.getAllRawHeaders() for value in values)
+
+    lines = []
+    for name, values in headers.getAllRawHeaders():
+        for value in values:
+            lines.append(b"%b: %b\r\n" % (name, value))
+    return b"".join(lines)

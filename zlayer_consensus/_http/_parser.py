@@ -31,8 +31,9 @@ _SLICE_BYTES: Final = 8 << 10
 """Bytes of a chunked body that are decoded at a time. In the worst case that takes about 4 ms."""
 
 _SMALL_HEAD_BYTES: Final = 512
-"""The last heads up to this size are kept, and not parsed again."""
+"""Heads up to this size are cached, so that a recent one is not parsed again."""
 
+_END_OF_HEAD: Final = b"\r\n\r\n"
 _TLS_HELLO: Final = b"\x16\x03"
 _HOST: Final = re.compile(rb"(?:\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._~!$&'()*+,;=%-]*)(?::[0-9]*)?")
 _ABSOLUTE_FORM: Final = re.compile(rb"https?://(?=[^:/?])(" + _HOST.pattern + rb")(/[^?]*)?(\?.*)?", re.IGNORECASE)
@@ -65,7 +66,10 @@ class RequestParser:
     @property
     def size(self) -> int:
         """The bytes in the buffer, and those of an incomplete chunked body."""
-        return len(self.buffer) + (0 if self._chunks is None else len(self._chunks.body.data))
+        size = len(self.buffer)
+        if self._chunks is not None:
+            size += len(self._chunks.body.data)
+        return size
 
     @property
     def has_chunks(self) -> bool:
@@ -81,11 +85,20 @@ class RequestParser:
         """Return the next head, or None if it is incomplete."""
         if self.buffer.startswith((b"\r", b"\n")):  # some clients send an empty line after a body
             self.buffer = self.buffer.lstrip(b"\r\n")
-        size = self.buffer.find(b"\r\n\r\n", 0, MAX_HEAD_BYTES) + 4
-        if size >= 4:
-            parse = _parse_small_head if size <= _SMALL_HEAD_BYTES else _parse_head
-            fields, self.version, self.keep_alive, self.length, self.head_memory = parse(self._take(size))
-            return Head(*fields, self._transport, self._address)
+
+        end = self.buffer.find(_END_OF_HEAD, 0, MAX_HEAD_BYTES)
+        if end >= 0:
+            text = self._take(end + len(_END_OF_HEAD))
+            if len(text) <= _SMALL_HEAD_BYTES:
+                parsed = _parse_small_head(text)
+            else:
+                parsed = _parse_head(text)
+            self.version = parsed.version
+            self.keep_alive = parsed.keep_alive
+            self.length = parsed.length
+            self.head_memory = parsed.memory
+            return Head(*parsed.fields, self._transport, self._address)
+
         if self.buffer.startswith(_TLS_HELLO):  # each side would wait for the other until the timeout
             raise HttpRefusal(400, "the client speaks TLS, and this port does not")
         if len(self.buffer) >= MAX_HEAD_BYTES:
@@ -100,9 +113,16 @@ class RequestParser:
         if self.length == 0:
             return b""
         if self.length is not None:
-            return self._take(self.length) if self.length <= len(self.buffer) else None
-        chunks = self._chunks = self._chunks or _ChunkDecoder()
-        del self.buffer[: chunks.decode(self.buffer[:_SLICE_BYTES])]
+            if len(self.buffer) < self.length:
+                return None
+            return self._take(self.length)
+
+        if self._chunks is None:
+            self._chunks = _ChunkDecoder()
+        chunks = self._chunks
+        consumed = chunks.decode(self.buffer[:_SLICE_BYTES])
+        del self.buffer[:consumed]
+
         if len(chunks.body.data) > limit:
             raise HttpRefusal(413, f"the body is larger than the limit of {limit} bytes", limit=limit)
         if not chunks.body.complete:
@@ -119,7 +139,8 @@ class RequestParser:
 class _ParsedHead(NamedTuple):
     """What the text of a head says. Requests with the same text may share it, so nothing may change the headers.
 
-    :param fields: the first fields of :class:`Head`. The others are attributes of :class:`RequestParser`.
+    :param fields: the method, target, segments and headers of a :class:`Head`.
+    :param version, keep_alive, length, memory: see the attributes of :class:`RequestParser`.
     """
 
     fields: tuple[bytes, bytes, tuple[bytes, ...], Mapping[bytes, Sequence[bytes]]]
@@ -130,9 +151,10 @@ class _ParsedHead(NamedTuple):
 
 
 def _parse_head(text: bytes) -> _ParsedHead:
-    count = text.count(b"\n") - 2
-    if count > _MAX_HEADERS:
+    header_count = text.count(b"\n") - 2  # without the request line and the empty line
+    if header_count > _MAX_HEADERS:
         raise HttpRefusal(400, f"the request has more than {_MAX_HEADERS} headers")
+
     fields = _HeadFields()
     parser = HttpRequestParser(fields)
     _feed(parser, text)
@@ -141,11 +163,14 @@ def _parse_head(text: bytes) -> _ParsedHead:
     headers = fields.headers
     if len(text) > _MAX_NAME_BYTES and any(len(name) > _MAX_NAME_BYTES for name in headers):
         raise HttpRefusal(431, f"the name of a header has more than {_MAX_NAME_BYTES} bytes")
+
     # llhttp also accepts HTTP/0.9, HTTP/2.0 and RTSP, and does not distinguish RTSP from HTTP.
-    version = text[: text.index(b"\n")].rpartition(b" ")[2]
+    request_line = text[: text.index(b"\n")]
+    version = request_line.rpartition(b" ")[2]
     if version not in (b"HTTP/1.1\r", b"HTTP/1.0\r"):
         raise HttpRefusal(400, "the request is neither HTTP/1.1 nor HTTP/1.0")
-    version = version[:-1]
+    version = version.removesuffix(b"\r")
+
     keep_alive = version == b"HTTP/1.1" and not _asks_to_close(headers)
     length = _body_length(version, headers)
     _check_host(version, headers)
@@ -156,27 +181,37 @@ def _parse_head(text: bytes) -> _ParsedHead:
     segments = path[1:].split(b"/")
     if b"%" in path:
         segments = [unquote_to_bytes(segment) for segment in segments]
-    parts = query.count(b"&") + query.count(b";") if query else 0
+
+    parts = 0
+    if query:
+        parts += query.count(b"&") + query.count(b";")
     if b"cookie" in headers:
         parts += b"".join(headers[b"cookie"]).count(b";")
     if parts > _MAX_PARTS:
         raise HttpRefusal(400, f"the query and the cookies have more than {_MAX_PARTS} parts")
+
     # The text may be kept three times: as the target, as segments, and in twisted.web's request.
-    memory = 3 * len(text) + _PART_MEMORY * (count + len(segments) + parts)
+    memory = 3 * len(text) + _PART_MEMORY * (header_count + len(segments) + parts)
     return _ParsedHead((method, target, tuple(segments), headers), version, keep_alive, length, memory)
 
 
 _parse_small_head: Final = lru_cache(256)(_parse_head)
-"""The heads of one client's calls differ at most in the length of the body."""
+"""The cache often has the head, because those of one client's calls differ at most in the length of the body."""
 
 
 def _body_length(version: bytes, headers: dict[bytes, list[bytes]]) -> int | None:
-    """llhttp has checked that there is at most one length, that it is a number, and that it excludes chunks."""
+    """Return the declared length of the body, or None if the body is chunked.
+
+    llhttp has already checked that there is at most one ``Content-Length``, that it is a number, and that it does not
+    come together with chunked encoding.
+    """
     if b"transfer-encoding" in headers:
         # A proxy might interpret any other combination differently (RFC 9112, section 6.1).
-        if b",".join(headers[b"transfer-encoding"]).lower() != b"chunked" or version != b"HTTP/1.1":
+        encodings = b",".join(headers[b"transfer-encoding"]).lower()
+        if encodings != b"chunked" or version != b"HTTP/1.1":
             raise HttpRefusal(400, "the only transfer encoding is chunked, in HTTP/1.1")
         return None
+
     if b"content-length" not in headers:
         return 0
     [digits] = headers[b"content-length"]
@@ -187,16 +222,24 @@ def _body_length(version: bytes, headers: dict[bytes, list[bytes]]) -> int | Non
 
 def _check_host(version: bytes, headers: dict[bytes, list[bytes]]) -> None:
     hosts = headers.get(b"host", ())
-    if len(hosts) != 1 and (hosts or version != b"HTTP/1.0"):
+    if not hosts and version == b"HTTP/1.0":
+        return
+    if len(hosts) != 1:
         raise HttpRefusal(400, "the request must have one header Host")
-    if hosts and not _HOST.fullmatch(hosts[0]):
+    if not _HOST.fullmatch(hosts[0]):
         raise HttpRefusal(400, "the header Host is not a host name")
 
 
 def _asks_to_close(headers: dict[bytes, list[bytes]]) -> bool:
-    """llhttp has ``should_keep_alive``, but resets it at the end of a request."""
+    """Return whether the request has ``Connection: close``.
+
+    llhttp's ``should_keep_alive`` cannot be used for this, because llhttp resets it at the end of a request.
+    """
     values = headers.get(b"connection")
-    return values is not None and b"close" in map(bytes.strip, b",".join(values).lower().split(b","))
+    if values is None:
+        return False
+    options = b",".join(values).lower().split(b",")
+    return b"close" in map(bytes.strip, options)
 
 
 def _origin_form(method: bytes, target: bytes, headers: dict[bytes, list[bytes]]) -> bytes:
@@ -208,7 +251,10 @@ def _origin_form(method: bytes, target: bytes, headers: dict[bytes, list[bytes]]
         raise HttpRefusal(400, "the target of the request is neither a path nor an http URL")
     host, path, query = url.groups(b"")
     headers[b"host"] = [host]
-    return b"*" if method == b"OPTIONS" and not path + query else (path or b"/") + query
+
+    if method == b"OPTIONS" and not path and not query:
+        return b"*"
+    return (path or b"/") + query
 
 
 def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
@@ -216,7 +262,8 @@ def _feed(parser: HttpRequestParser, data: bytes | bytearray) -> None:
         parser.feed_data(data)
     except HttpParserUpgrade:
         pass  # the resource decides whether to upgrade; until then this is an ordinary request
-    except HttpParserError:  # its text would be logged, and nothing keeps it from quoting the input
+    except HttpParserError:
+        # The refusal is logged, so it leaves out the parser's own message, which might quote the input.
         raise HttpRefusal(400, "the request is not valid HTTP") from None
 
 
@@ -259,8 +306,10 @@ class _ChunkDecoder:
 
     def decode(self, new: bytearray) -> int:
         """Decode input up to the end of the body, and return the number of bytes consumed."""
+        # The tail goes in front, so that an empty line is also found if it began in the previous input.
         data = self._tail + new
         start = 2
+
         # Only an empty line can end the body, so the parser is given the input up to each of them.
         while start < len(data) and not self.body.complete:
             empty_line = data.find(b"\n\r\n", start - 2)
@@ -268,8 +317,10 @@ class _ChunkDecoder:
             _feed(self._parser, data[start:end])
             start = end
         self._tail = data[start - 2 : start]
-        self._decoded += start - 2
+        consumed = start - 2
+        self._decoded += consumed
+
         # Sizes, extensions and trailers take time, and the limit for the body does not count them.
         if self._decoded > _SLICE_BYTES + len(self.body.data) * 3 // 2:
             raise HttpRefusal(400, "the body has too many small chunks, or too long extensions or trailers")
-        return start - 2
+        return consumed

@@ -26,8 +26,10 @@ class Policy:
     :param body: the longest body in bytes. By default, a request cannot have one.
     :param public: whether unauthenticated clients are served, too. The kind must be ``PUBLIC`` or ``PROBE`` then.
     :param some_keys: whether it is enough to have the right for some keys. The route then has to check each key.
-    :param proposes_body: whether a body may also have the size of a proposal, if that is more.
-    :param in_base64: whether the body has that proposal in base64, and so may be larger by a third, and by ``body``.
+    :param proposes_body: whether the body contains a proposal. Its limit is then the maximum size of a proposal, if
+        that is more than ``body``.
+    :param in_base64: whether that proposal is encoded in base64. The limit is then ``body`` plus four thirds of the
+        maximum size of a proposal.
     :param for_members_pages: whether the web pages of other members may send requests.
     """
 
@@ -42,11 +44,14 @@ class Policy:
     for_members_pages: bool = False
 
     def __attrs_post_init__(self) -> None:
-        if self.right is not None and not (self._rights and all(isinstance(each, Right) for each in self._rights)):
-            raise TypeError(f"right must be a Right, a tuple of them or None, not {self.right!r}")
+        if self.right is not None:
+            rights = self._rights
+            if not rights or not all(isinstance(each, Right) for each in rights):
+                raise TypeError(f"right must be a Right, a tuple of them or None, not {self.right!r}")
         for name, kind in (("kind", RequestKind), ("body", int)):
             if not isinstance(getattr(self, name), kind):
                 raise TypeError(f"{name} must be of the type {kind}, not {getattr(self, name)!r}")
+
         if self.public and self.right is not None:
             raise ValueError(f"a public route cannot need the right {self._rights[0].value}")
         if self.public and self.kind not in WITHOUT_SLOT:
@@ -54,7 +59,11 @@ class Policy:
 
     @property
     def _rights(self) -> tuple[Right, ...]:
-        return () if self.right is None else self.right if isinstance(self.right, tuple) else (self.right,)
+        if self.right is None:
+            return ()
+        if isinstance(self.right, tuple):
+            return self.right
+        return (self.right,)
 
     def missing_right(self, principal: Principal) -> Right | None:
         """Return a right that a client would need, or None if it has enough.
@@ -62,8 +71,13 @@ class Policy:
         :meta private:
         """
         rights = self._rights
-        has = principal.may_somewhere if self.some_keys else principal.may
-        return rights[0] if rights and not any(map(has, rights)) else None
+        if not rights:
+            return None
+
+        has_right = principal.may_somewhere if self.some_keys else principal.may
+        if any(map(has_right, rights)):
+            return None
+        return rights[0]
 
     def body_limit(self, max_proposal_bytes: int, principal: Principal | None = None) -> int:
         """Return the longest body in bytes.
@@ -72,9 +86,11 @@ class Policy:
         """
         if not self.proposes_body:
             return self.body
-        if self.in_base64 and principal is not None and not principal.may_somewhere(Right.WRITE):
-            return self.body  # a transaction that only reads
-        return self.body + max_proposal_bytes * 4 // 3 if self.in_base64 else max(self.body, max_proposal_bytes)
+        if not self.in_base64:
+            return max(self.body, max_proposal_bytes)
+        if principal is not None and not principal.may_somewhere(Right.WRITE):
+            return self.body  # this client can only send a transaction that reads, which needs no room for values
+        return self.body + max_proposal_bytes * 4 // 3
 
 
 HEALTH: Final = Policy(None, RequestKind.PROBE, "probe", public=True)
@@ -100,7 +116,9 @@ class HttpRequest:
 
         :meta private:
         """
-        return self.head.caller if self.principal is ANYBODY else self.principal.name
+        if self.principal is ANYBODY:
+            return self.head.caller
+        return self.principal.name
 
     @property
     def method(self) -> str:

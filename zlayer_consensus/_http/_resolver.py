@@ -78,7 +78,8 @@ def _start_thread(work: Callable[[], None]) -> None:
 def loopback_addresses(host: str, *args: Any, **options: Any) -> Sequence[tuple[Any, ...]]:
     """Like ``socket.getaddrinfo``, but refuse a name unless all its addresses are loopback addresses."""
     found = socket.getaddrinfo(host, *args, **options)
-    for *_, (address, *_) in found:
+    for _, _, _, _, socket_address in found:
+        address = socket_address[0]
         if not ip_address(address).is_loopback:
             raise OSError(f"its address {address} is no loopback address, so it needs TLS or private_network=True")
     return found
@@ -126,7 +127,8 @@ class Names:
                     resolutionReceiver.addressResolved(kind(transportSemantics, address[0], portNumber))
             resolutionReceiver.resolutionComplete()
 
-        name, now = self._use(hostName), self._reactor.seconds()
+        name = self._use(hostName)
+        now = self._reactor.seconds()
         if name.found or name.started_at is None:
             deliver()
         elif now - name.started_at < _LOOKUP_TIMEOUT:
@@ -138,6 +140,7 @@ class Names:
         return resolution
 
     def _use(self, host: str) -> _Name:
+        """Return the state of a name, and start a lookup if one is due."""
         name = self._names.setdefault(host, _Name())
         now = self._reactor.seconds()
         if name.started_at is None and now >= name.due:
@@ -146,7 +149,8 @@ class Names:
 
     def addresses(self, host: str) -> set[str]:
         """Return the cached addresses of a name, and start a lookup if one is due."""
-        return {each[4][0] for each in self._use(host).found}
+        name = self._use(host)
+        return {socket_address[0] for _, _, _, _, socket_address in name.found}
 
     def reason(self, host: str) -> str:
         """Return why a name has no addresses."""
@@ -159,7 +163,8 @@ class Names:
             name.due = min(name.due, self._reactor.seconds() + _RETRY_SECONDS)
 
     def _look_up(self, host: str, name: _Name, now: float) -> None:
-        if sum(each.started_at is not None for each in self._names.values()) >= _MAX_LOOKUPS:
+        in_progress = [each for each in self._names.values() if each.started_at is not None]
+        if len(in_progress) >= _MAX_LOOKUPS:
             name.reason = f"{_MAX_LOOKUPS} other names are being looked up"
             return
 
@@ -181,12 +186,17 @@ class Names:
     def _ended(self, host: str, name: _Name, found: Sequence[tuple[Any, ...]], reason: str) -> None:
         """Store a result. On failure keep the last good one: name servers fail more often than peers move."""
         name.started_at = None
-        name.due = self._reactor.seconds() + (_CACHE_SECONDS if found else _RETRY_SECONDS)
-        name.found = found or name.found
         name.reason = reason
+        if found:
+            name.found = found
+            name.due = self._reactor.seconds() + _CACHE_SECONDS
+        else:
+            name.due = self._reactor.seconds() + _RETRY_SECONDS
+
         if found and name.warned:
             name.warned = False
             _log.info("The name {host} can be looked up again", host=host)
+
         waiting = name.waiting
         name.waiting = []
         for deliver in waiting:
@@ -210,7 +220,7 @@ class _Resolution:
         """Do nothing: a result without a receiver does no harm."""
 
 
-class _Resolving:
+class _ReactorWithResolver:
     """The reactor with our resolver. The reactor's own resolver belongs to the application and stays as it is."""
 
     def __init__(self, reactor: Any, names: Names) -> None:
@@ -226,8 +236,8 @@ class _Resolving:
 class NamedEndpoint:
     """Connects to the first address of a host name that accepts the connection.
 
-    The address of a machine that is gone does not even refuse. So if the name gets a new address meanwhile, another
-    attempt starts, and the first one that ends decides.
+    If a machine is gone, an attempt to connect to it is not refused, but hangs until its timeout. So if the name gets a
+    new address meanwhile, another attempt starts. The result is that of the attempt which ends first.
 
     :param timeout: seconds for each address.
     """
@@ -236,7 +246,9 @@ class NamedEndpoint:
         self._reactor = reactor
         self._names = names
         self._host = host
-        self._endpoint = HostnameEndpoint(_Resolving(reactor, names), host, port, timeout, attemptDelay=_ATTEMPT_DELAY)
+        self._endpoint = HostnameEndpoint(
+            _ReactorWithResolver(reactor, names), host, port, timeout, attemptDelay=_ATTEMPT_DELAY
+        )
 
     def connect(self, factory: IProtocolFactory) -> Deferred[IProtocol]:
         """Connect. If the name has no addresses, fail with ``DNSLookupError`` and the reason."""
@@ -254,13 +266,14 @@ class NamedEndpoint:
             timer = self._reactor.callLater(_CHECK_SECONDS, check)
             self._names.refresh_soon(self._host)
             new = self._names.addresses(self._host) - known
-            has_moved = bool(known and new)  # the first attempt has waited for the first lookup
+            # If no address was known, these come from the first lookup, and the first attempt is using them already.
+            has_moved = bool(known and new)
             known.update(new)
             if has_moved:
                 attempt()
 
         def ended(result: IProtocol | Failure) -> None:
-            if timer.active():
+            if timer.active():  # otherwise another attempt has ended first
                 timer.cancel()
                 for each in attempts:
                     each.cancel()

@@ -133,18 +133,23 @@ class Connection(Protocol):
         self._reading_paused = False
         self._deadline = 0.0
         self._timer: IDelayedCall | None = None
-        self._half_closed: IDelayedCall | None = None
+        self._half_close_timer: IDelayedCall | None = None
         """The timer that aborts the connection after the client has closed its side."""
-        self._unsent = 0
+        self._unsent_bytes = 0
         """Bytes that were written while the connection was blocked."""
         self._is_plain = False
         """Whether the transport is a socket without TLS."""
         self._has_buffered = False
         """Whether the transport's buffer may have data, which a direct write would overtake."""
-        self._counted = 0
-        self._discarded = 0
+        self._charged_bytes = 0
+        """Bytes that are charged to this connection under the site's memory limit."""
+        self._discarded_bytes = 0
+        """Bytes that were received and dropped after the connection had begun to end."""
         self._upgraded: IProtocol | None = None
-        self._is_new = True
+        """The protocol that has taken over the connection."""
+        self._may_be_http2 = True
+        """Whether the input so far may still be the start of HTTP/2's preface."""
+
         # The current request.
         self._head: Head | None = None
         self._route = _NO_ROUTE
@@ -173,8 +178,8 @@ class Connection(Protocol):
     def dataReceived(self, data: bytes) -> None:
         """Process input."""
         if self.state in _ENDING:
-            self._discarded += len(data)
-            if self._discarded > _MAX_DISCARDED_BYTES:
+            self._discarded_bytes += len(data)
+            if self._discarded_bytes > _MAX_DISCARDED_BYTES:
                 self.close()
         elif self._upgraded is not None:
             if self.state is State.HTTP2:
@@ -197,20 +202,20 @@ class Connection(Protocol):
     def resumeProducing(self) -> None:
         """Resume, because the client has read all that was written."""
         self.blocked = False
-        self._unsent = 0
+        self._unsent_bytes = 0
         if self._channel is not None:
             self._channel.resume()
         elif self.state is State.FLUSHING:
             self._await_next_request()
-        self._account()
+        self._update_memory()
 
     def stopProducing(self) -> None:
         """Do nothing: the transport calls :meth:`connectionLost`, too."""
 
     def readConnectionLost(self) -> None:
         """The client has closed its side. It still gets the responses to its complete requests, except streams."""
-        if self._half_closed is None and self.state is not State.CLOSED:
-            self._half_closed = self._clock.callLater(_HALF_CLOSED_SECONDS, self.abort)
+        if self._half_close_timer is None and self.state is not State.CLOSED:
+            self._half_close_timer = self._clock.callLater(_HALF_CLOSED_SECONDS, self.abort)
             self._abort_stream()
             if self.state in (State.UPGRADED, State.HTTP2, State.REFUSED):
                 self.close()
@@ -224,14 +229,19 @@ class Connection(Protocol):
         upgraded = self._upgraded
         channel = self._channel
         result = self._result
-        self._upgraded = self._channel = self._result = None  # they refer to this connection
+        # These refer to this connection, so keeping them would leave reference cycles.
+        self._upgraded = None
+        self._channel = None
+        self._result = None
         self._set_closed()
+
         if upgraded is not None:
             upgraded.connectionLost(reason)
         elif channel is not None:
             channel.disconnected(reason)
         elif result is not None:
             result.cancel()
+
         on_close = self.on_close
         self.on_close = None
         if on_close is not None:
@@ -240,7 +250,11 @@ class Connection(Protocol):
     # Reading a request
 
     def _advance(self, may_parse: bool = False, may_execute: bool = False) -> None:
-        """Process the next request as far as input and time allow."""
+        """Process the next request as far as input and time allow.
+
+        :param may_parse: whether the caller has time for parsing. If not, the site's budget for parsing decides.
+        :param may_execute: whether the caller has time for executing a request. If not, it waits for a later turn.
+        """
         try:
             if self.state in _READING and not self.queued:
                 self._read(may_parse)
@@ -251,66 +265,88 @@ class Connection(Protocol):
                     self._queue_request()
         except HttpRefusal as refusal:
             self._refuse(refusal)
-        except Exception:  # a bug; work in a turn must not raise
+        except Exception:  # a bug; a function that was passed to TimeBudget.later must not raise
             _log.failure("A request could not be handled; its client is disconnected")
             self.abort()
-        self._account()
+        self._update_memory()
 
     def _read(self, may_parse: bool) -> None:
-        if self._parser.buffer and not (may_parse or self.site.parsing.may_start()):
-            self._queue_parsing()
-            return
+        if self._parser.buffer and not may_parse:
+            if not self.site.parsing.may_start():
+                self._queue_parsing()
+                return
+
         if self.state is not State.BODY:
             self._read_head()
         if self.state is State.BODY:
             self._read_body()
+
         if self.state in _READING and not self.queued:  # the client has to send more
-            if self._half_closed is None:
+            if self._half_close_timer is None:
                 _acknowledge(self.transport)
             else:
                 self.close()
 
     def _read_head(self) -> None:
         parser = self._parser
-        limits = self.site.limits
-        if self._is_new and self.site.http2 and HTTP2_PREFACE.startswith(parser.buffer[: len(HTTP2_PREFACE)]):
-            if len(parser.buffer) >= len(HTTP2_PREFACE):
+        if self._may_be_http2 and self.site.http2:
+            start = parser.buffer[: len(HTTP2_PREFACE)]
+            if start == HTTP2_PREFACE:
                 self._start_http2(self.site.http2(self))
-            return
-        self._is_new = False
-        head = self._head = parser.read_head()
+                return
+            if HTTP2_PREFACE.startswith(start):  # it is too early to tell
+                return
+        self._may_be_http2 = False
+
+        head = parser.read_head()
+        self._head = head
         if head is None:
             if self.state is State.IDLE and parser.buffer:
                 self.state = State.HEAD
-                self._set_timeout(limits.headers_timeout)
+                self._set_timeout(self.site.limits.headers_timeout)
             return
-        route = self._route = self.site.route(head)
+
+        route = self.site.route(head)
+        self._route = route
         length = parser.length
         limit = route.body_limit
         if length is not None and length > limit:
             raise HttpRefusal(413, f"the body has {length} bytes, the limit is {limit}", size=length, limit=limit)
         self.state = State.BODY
-        expects = b"expect" in head.headers and (head.header(b"expect") or b"").lower() == b"100-continue"
-        if length is not None and length <= len(parser.buffer) and not expects:
-            return
+
+        expectations = head.headers.get(b"expect")
+        expects_continue = expectations is not None and expectations[-1].lower() == b"100-continue"
+        has_whole_body = length is not None and length <= len(parser.buffer)
+        if expects_continue or not has_whole_body:
+            self._await_body(expects_continue)
+
+    def _await_body(self, expects_continue: bool) -> None:
+        """Get ready for a body that is yet to arrive. If the route refuses the request, respond without waiting."""
+        route = self._route
         if route.refuse is not None:
             self._send_refusal(route.refuse())
             return
-        if expects and parser.version == b"HTTP/1.1":
+        if expects_continue and self._parser.version == b"HTTP/1.1":
             self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        self._set_timeout(limits.body_timeout + (length / limits.body_rate if length and limits.body_rate else 0))
+
+        limits = self.site.limits
+        timeout = limits.body_timeout
+        if self._parser.length and limits.body_rate:
+            timeout += self._parser.length / limits.body_rate
+        self._set_timeout(timeout)
 
     def _read_body(self) -> None:
         parser = self._parser
         site = self.site
         while (body := parser.read_body(self._route.body_limit)) is None:
             if not parser.has_chunks:
-                if not site.limits.body_rate:
+                if not site.limits.body_rate:  # then the timeout applies to each pause, and not to the whole body
                     self._set_timeout(site.limits.body_timeout)
                 return
             if site.parsing.over:
                 self._queue_parsing()
                 return
+
         kind = self._route.kind
         if self._route.refuse is None and kind not in WITHOUT_SLOT:
             try:
@@ -318,7 +354,10 @@ class Connection(Protocol):
             except Overloaded as error:
                 raise HttpRefusal(503, str(error)) from None
             self._slot = kind
-        self.state, self._body, self._started_at = State.READY, body, self._clock.seconds()
+
+        self._started_at = self._clock.seconds()
+        self._body = body
+        self.state = State.READY
 
     def _queue_parsing(self) -> None:
         self.queued = True
@@ -347,6 +386,7 @@ class Connection(Protocol):
         self.site.mark(self, busy=True)
         if self._parser.head_memory <= _ORDINARY_HEAD_MEMORY:
             self._parser.head_memory = 0
+
         if route.refuse is not None:
             self._respond(route.refuse(), head)
         elif route.serve is None:
@@ -361,7 +401,7 @@ class Connection(Protocol):
 
     def _respond(self, result: Response | Failure, head: Head) -> None:
         if isinstance(result, Resource):
-            # Also if the connection is closing: only the channel notifies the resource of that.
+            # A resource is rendered even if the connection is closing, because it learns of that only from its channel.
             self._channel = Channel(self, head)
             self._channel.serve(b"", self._parser.version, result)
         elif self.state is State.RESPONDING:
@@ -373,19 +413,23 @@ class Connection(Protocol):
     def _send(self, response: HttpResponse) -> None:
         status, headers, body = response
         start = self._status_line(status, RESPONSES.get(status, b"Unknown Status"))
-        content = b"" if self._head is not None and self._head.method == b"HEAD" else body
+        is_head_request = self._head is not None and self._head.method == b"HEAD"
+        content = b"" if is_head_request else body
         common = _server_lines(int(time()))
         data = b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content)
+
         # transport.write would leave the work to the next turn, which costs a small request 10 to 20 % more.
-        if self._is_plain and self._is_flushed() and isinstance(sent := self.transport.writeSomeData(data), int):
-            self.site.sent += sent
-            data = data[sent:]
+        if self._is_plain and self._is_flushed():
+            sent = self.transport.writeSomeData(data)
+            if isinstance(sent, int):  # a broken connection returns an exception
+                self.site.sent += sent
+                data = data[sent:]
         if data:
             self.write(data)
 
     def _is_flushed(self) -> bool:
         """Return whether the socket has taken all that was written."""
-        # The reactor waits for a socket as long as its buffer has data, unless the connection is aborted.
+        # A transport is among the reactor's writers as long as its buffer has data, unless it was aborted.
         if self._has_buffered and self.state not in _ENDING:
             self._has_buffered = self.transport in self.transport.reactor.getWriters()
         return not self._has_buffered
@@ -406,7 +450,7 @@ class Connection(Protocol):
         self._is_stream = is_stream
         if self._route.kind is RequestKind.WATCH:
             _tune_for_watches(self.transport)
-        if is_stream and self._half_closed is not None:
+        if is_stream and self._half_close_timer is not None:
             self._clock.callLater(0, self._abort_stream)
         self.write(b"%b%b\r\n" % (self._status_line(status, reason), headers))
 
@@ -418,8 +462,8 @@ class Connection(Protocol):
         self.site.sent += len(data)
         self.transport.write(data)
         if self.blocked:
-            self._unsent += len(data)
-            self._account()
+            self._unsent_bytes += len(data)
+            self._update_memory()
 
     def finish_response(self, status: int) -> None:
         """Continue with the next request, as soon as the client has read this response."""
@@ -429,25 +473,27 @@ class Connection(Protocol):
         self.site.count_request(self._route.label, status, self._clock.seconds() - self._started_at)
         self.site.mark(self, busy=False)
         self._forget_request()
+
         if self.blocked:
             self.state = State.FLUSHING
             self._set_timeout(self.site.limits.idle_timeout)
         else:
             self._await_next_request()
-        self._account()
+        self._update_memory()
 
     def _await_next_request(self) -> None:
         self.state = State.IDLE
         self._set_timeout(self.site.limits.idle_timeout)
         if not self._parser.keep_alive:
             self.close()
-        elif self._parser.buffer or self._half_closed is not None:
+        elif self._parser.buffer or self._half_close_timer is not None:
             self._advance()
 
     def _forget_request(self) -> None:
         if self._slot is not None:
             self.site.admission.leave(self._slot, self._route.client or self.network)
-        self._head = self._slot = None
+        self._head = None
+        self._slot = None
         self._route = _NO_ROUTE
         self._body = b""
         self._is_stream = False
@@ -464,12 +510,14 @@ class Connection(Protocol):
         self._hand_over(State.UPGRADED, protocol)
 
     def _start_http2(self, protocol: IProtocol | str) -> None:
+        """Give the connection to the site's protocol for HTTP/2. A string is the site's reason for refusing it."""
         if isinstance(protocol, str):
-            # Without a response. After a server's settings, a gRPC client would take it to be available.
+            # Close without a response: a gRPC client that gets a SETTINGS frame takes the server to be available.
             client = getattr(self.transport.getPeer(), "host", "unknown")
             self.site.refusals.log("Refused the gRPC client {client}: {reason}", client=client, reason=protocol)
             self.close()
             return
+
         rest = bytes(self._parser.buffer[len(HTTP2_PREFACE) :])
         self._parser.clear()
         _tune_for_watches(self.transport)
@@ -478,7 +526,7 @@ class Connection(Protocol):
 
     def _hand_over(self, state: State, protocol: IProtocol) -> None:
         self._forget_request()
-        self._account()
+        self._update_memory()
         self.state = state
         self._upgraded = protocol
         self._channel = None
@@ -486,33 +534,41 @@ class Connection(Protocol):
         protocol.makeConnection(self.transport)
 
     def set_busy(self, busy: bool) -> None:
-        """Tell the site whether a connection of HTTP/2 has calls that a new connection must not end."""
+        """Tell the site whether this HTTP/2 connection has calls in progress that protect it from eviction."""
         if self.state is State.HTTP2:
             self.site.mark(self, busy=busy)
 
     # Memory and time
 
-    def _account(self) -> None:
+    def _update_memory(self) -> None:
         """Report the memory that the connection takes, and read only a little ahead of the current request."""
         if self._upgraded is not None or self.state is State.CLOSED:
             return
+
         parser = self._parser
-        pause = len(parser.buffer) > MAX_HEAD_BYTES and (self.queued or self.state not in _READING)
-        if pause != self._reading_paused:
-            self._reading_paused = pause
-            (self.transport.pauseProducing if pause else self.transport.resumeProducing)()
-        size = parser.size + parser.head_memory + len(self._body) + self._unsent
-        if size > _UNCOUNTED_BYTES or self._counted:
-            self.hold(size if size > _UNCOUNTED_BYTES else 0)
+        is_parsing = self.state in _READING and not self.queued
+        should_pause = len(parser.buffer) > MAX_HEAD_BYTES and not is_parsing
+        if should_pause != self._reading_paused:
+            self._reading_paused = should_pause
+            if should_pause:
+                self.transport.pauseProducing()
+            else:
+                self.transport.resumeProducing()
+
+        size = parser.size + parser.head_memory + len(self._body) + self._unsent_bytes
+        if size > _UNCOUNTED_BYTES:
+            self.hold(size)
+        elif self._charged_bytes:
+            self.hold(0)
 
     def hold(self, size: int) -> None:
         """Set the bytes that are charged to this connection under the site's memory limit."""
-        self._counted = 0 if self.state is State.CLOSED else size
-        self.site.admission.keep(self, self._counted)
+        self._charged_bytes = 0 if self.state is State.CLOSED else size
+        self.site.admission.keep(self, self._charged_bytes)
 
     def forfeit(self) -> None:
         """Free the memory, because others need it."""
-        if self.state in (*_READING, State.READY) and not self._unsent:
+        if self.state in (*_READING, State.READY) and not self._unsent_bytes:
             self._refuse(HttpRefusal(503, "there is no memory for the request now"))
         else:
             self.abort()
@@ -530,7 +586,9 @@ class Connection(Protocol):
         self._timer = None
         if self.state in _WITHOUT_TIMEOUT:
             return
-        if (left := self._deadline - self._clock.seconds()) > 0:
+
+        left = self._deadline - self._clock.seconds()
+        if left > 0:
             self._set_timeout(left)
         elif self.state is State.CLOSING:
             self.abort()
@@ -553,7 +611,7 @@ class Connection(Protocol):
         """Send a final response, and drop what the client still sends."""
         self._parser.keep_alive = False
         self._send(response)
-        if self._half_closed is not None:
+        if self._half_close_timer is not None:
             self.close()
         elif self.state not in _ENDING:
             self._end(State.REFUSED, self.site.limits.linger_timeout)
@@ -572,7 +630,7 @@ class Connection(Protocol):
         self._forget_request()
         self._parser.clear()
         self._set_timeout(timeout)
-        self._account()
+        self._update_memory()
 
     def abort(self) -> None:
         """Close the connection at once."""
@@ -592,7 +650,7 @@ class Connection(Protocol):
         self._parser.clear()
         self.hold(0)
         self.site.remove(self)
-        for timer in (self._timer, self._half_closed):
+        for timer in (self._timer, self._half_close_timer):
             if timer is not None and timer.active():
                 timer.cancel()
 
@@ -618,7 +676,8 @@ def _tune_for_watches(transport: Any) -> None:
 
     A silent stream has no timeout, so a client that has vanished would keep its slot.
     """
-    getattr(transport, "transport", transport).SEND_LIMIT = _WATCH_SEND_BYTES  # below TLS
+    below_tls = getattr(transport, "transport", transport)
+    below_tls.SEND_LIMIT = _WATCH_SEND_BYTES
     with suppress(AttributeError, OSError):  # another system, or a unix socket
         connection = _socket_of(transport)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
@@ -626,4 +685,5 @@ def _tune_for_watches(transport: Any) -> None:
 
 
 def _socket_of(transport: Any) -> Any:
-    return getattr(transport, "transport", transport).getHandle()  # below TLS
+    below_tls = getattr(transport, "transport", transport)
+    return below_tls.getHandle()

@@ -27,7 +27,7 @@ from ._headers import Head, HttpRefusal, HttpResponse, Response, header_lines
 BATCH_LABEL: Final = "batch"
 """The label of requests with several calls. The route counts each call, so only a refused request is counted."""
 _PARSING_SECONDS: Final = 0.005
-"""How long requests that have to wait may be parsed in one turn of the event loop."""
+"""Seconds in each turn of the event loop for parsing requests after the time for executing them is used up."""
 _EVICTION_CANDIDATES: Final = 100
 """How many busy connections are considered to make room for a new one."""
 
@@ -137,7 +137,7 @@ class LimitedSite(Site):
         """Gets a connection that starts with HTTP/2's preface, and returns the protocol for the rest of it, or why the
         client is disconnected. By default the preface is an invalid request."""
         self.drain: Callable[[], Awaitable[None]] = lambda: succeed(None)
-        """Sends the clients of HTTP/2 away, and waits for their calls. Call it when the site no longer listens."""
+        """Tells HTTP/2 clients to disconnect, and waits for their calls. Call it when the site no longer listens."""
         self.admission = Admission(budget, limits.slots(), limits.memory)
         self.parsing = TimeBudget(reactor, _PARSING_SECONDS)
         """The budget for parsing when ``admission.budget`` is used up. Only the head shows if a request is urgent."""
@@ -162,7 +162,8 @@ class LimitedSite(Site):
         self._busy: dict[_Connection, None] = {}
         self._networks: Counter[str] = Counter()
         """The number of connections from each network."""
-        self._crowded = False
+        self._has_warned = False
+        """Whether the warning about the limit of connections was logged. It is reset when a quarter of them is free."""
 
     def serve(self, resource: IResource, route: Callable[[Head], Route]) -> None:
         """Serve another resource from now on.
@@ -180,7 +181,15 @@ class LimitedSite(Site):
         """Count a response. 404 is not a refusal: most of them say that there is no such key."""
         if label == BATCH_LABEL and status == 200:
             return
-        key = label, "ok" if status < 400 or status == 404 else "refused" if status < 500 else "failed"
+
+        if status < 400 or status == 404:
+            outcome = "ok"
+        elif status < 500:
+            outcome = "refused"
+        else:
+            outcome = "failed"
+
+        key = (label, outcome)
         if key not in self.requests:
             self.requests[key] = Histogram()
         self.requests[key].add(seconds)
@@ -221,7 +230,10 @@ class LimitedSite(Site):
     def mark(self, connection: _Connection, *, busy: bool) -> None:
         """Record activity on a connection. Unless it is busy it can be evicted, but only after all older idle ones."""
         self._unlist(connection)
-        (self._busy if busy else self._idle)[connection] = None
+        if busy:
+            self._busy[connection] = None
+        else:
+            self._idle[connection] = None
 
     def remove(self, connection: _Connection) -> None:
         """Stop counting a connection."""
@@ -230,7 +242,7 @@ class LimitedSite(Site):
         if not self._networks[connection.network]:
             del self._networks[connection.network]
         if self.connections < self.limits.connections * 3 // 4:
-            self._crowded = False
+            self._has_warned = False
 
     def _unlist(self, connection: _Connection) -> None:
         self._fresh.pop(connection, None)
@@ -238,26 +250,38 @@ class LimitedSite(Site):
         self._busy.pop(connection, None)
 
     def _make_room(self, network: str) -> bool:
-        """Evict the least valuable connection; return whether there was one.
-
-        If all are busy, evict one whose request is still waiting and whose network has more connections than the new
-        one's. Otherwise one client could lock out health checks by opening thousands of connections.
-        """
-        if not self._crowded:  # logged again only after a quarter of the connections was free
-            self._crowded = True
+        """Evict a connection in favour of a new one from ``network``; return whether there was one to evict."""
+        if not self._has_warned:
+            self._has_warned = True
             _log.warn(
                 "The limit of {limit} connections of {clients} is reached: a new connection now replaces an idle one, "
                 "or is refused if none is idle",
                 limit=self.limits.connections,
                 clients=self.limits.clients,
             )
-        few = self._networks[network] + 1
-        candidates = islice(self._busy, _EVICTION_CANDIDATES)
-        waiting = (each for each in candidates if each.queued and self._networks[each.network] > few)
-        victim = next(chain(self._fresh, self._idle, waiting), None)
-        if victim is not None:
-            victim.abort()
-        return victim is not None
+
+        victim = self._least_valuable(network)
+        if victim is None:
+            return False
+        victim.abort()
+        return True
+
+    def _least_valuable(self, network: str) -> _Connection | None:
+        """Return the connection that a new one from ``network`` may replace, or None.
+
+        If all are busy, choose one whose request is still waiting and whose network has more connections than the new
+        one's. Otherwise one client could lock out health checks by opening thousands of connections.
+        """
+        if self._fresh:
+            return next(iter(self._fresh))
+        if self._idle:
+            return next(iter(self._idle))
+
+        own_connections = self._networks[network] + 1  # including the new one
+        for connection in islice(self._busy, _EVICTION_CANDIDATES):
+            if connection.queued and self._networks[connection.network] > own_connections:
+                return connection
+        return None
 
 
 @lru_cache(4096)
@@ -266,12 +290,17 @@ def _network_of(host: str) -> str:
     if ":" not in host:
         return host
     address = IPv6Address(host)
-    return str(address.ipv4_mapped or address.packed[:8].hex())
+    if address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return address.packed[:8].hex()
 
 
 def _plain_error(error: BaseException | None, _head: Head | None) -> HttpResponse:
     if not isinstance(error, HttpRefusal):
         _log.failure("A request has failed; its client gets 500", Failure(error))
         return HttpResponse(500, header_lines({b"Content-Type": b"text/plain"}), b"the request has failed\n")
-    headers = {b"Content-Type": b"text/plain"} | ({b"Retry-After": b"1"} if error.status == 503 else {})
+
+    headers = {b"Content-Type": b"text/plain"}
+    if error.status == 503:
+        headers[b"Retry-After"] = b"1"
     return HttpResponse(error.status, header_lines(headers), f"{error}\n".encode())

@@ -27,7 +27,10 @@ STREAM_HEADERS: Final = {
 
 
 def abort_request(request: Any) -> None:
-    """Abort the connection of an unfinished twisted.web request; over HTTP/2, in a program's own site, its stream."""
+    """Abort the connection of an unfinished twisted.web request.
+
+    In a program's own site, the request may have come over HTTP/2. Then only its stream is aborted.
+    """
     if request.channel.transport is not None:
         request.channel.transport.abortConnection()
     else:
@@ -37,7 +40,10 @@ def abort_request(request: Any) -> None:
 
 @implementer(IPushProducer)
 class Outflow:
-    """Knows whether the connection of a twisted.web request accepts more data. It has to be closed."""
+    """Knows whether the connection of a twisted.web request accepts more data.
+
+    It registers itself as the request's producer, so :meth:`close` has to be called before the request is finished.
+    """
 
     def __init__(self, request: Any, clock: IReactorTime) -> None:
         self.paused = False
@@ -64,9 +70,14 @@ class Outflow:
         def too_late(result: object, seconds: float) -> None:
             raise TimeoutError(f"the client has read nothing for {seconds:g} s")
 
-        if self.paused:
-            waiting = self._waiting = Deferred[None]()
-            await (waiting if timeout is None else waiting.addTimeout(timeout, self._clock, too_late))
+        if not self.paused:
+            return
+
+        waiting: Deferred[None] = Deferred()
+        self._waiting = waiting
+        if timeout is not None:
+            _ = waiting.addTimeout(timeout, self._clock, too_late)
+        await waiting
 
     def pauseProducing(self) -> None:
         """Note that the buffer is full."""
@@ -90,7 +101,7 @@ class Outflow:
 
 
 class Stream(Resource):
-    """The response of a direct route that may turn out to be long.
+    """A response that may turn out to be long, for a route that serves its requests without twisted.web.
 
     Until :meth:`write` is called, nothing is sent, and the route can still respond as a whole, or with an error.
 
@@ -140,12 +151,15 @@ class Stream(Resource):
     async def write(self, data: bytes) -> None:
         """Send one chunk, and then wait until the connection accepts more."""
         if not self.started:
-            self.started, self._rendered = True, Deferred()
-            self._response.callback(self)
+            self.started = True
+            self._rendered = Deferred()
+            self._response.callback(self)  # the connection now calls render
             await self._rendered
+
         if self._is_revoked():
-            del data  # it is not counted, and thousands of streams may wait here
-            await Deferred[None]()  # until the abort cancels the task
+            del data  # it does not count towards the site's limit on memory, and thousands of streams may wait here
+            await Deferred[None]()  # never fires; the task is cancelled when the connection is aborted
+
         assert self._outflow is not None
         self._request.write(data)
         del data  # the connection has a copy, which counts towards the site's limit on memory
@@ -155,7 +169,8 @@ class Stream(Resource):
         """Start the response, and let the first :meth:`write` continue."""
         for name, value in (self._headers | STREAM_HEADERS).items():
             request.setHeader(name, value)
-        self._request, self._outflow = request, Outflow(request, self._clock)
+        self._outflow = Outflow(request, self._clock)
+        self._request = request
         request.notifyFinish().addErrback(self._cancel)
         self._on_start(request)
         assert self._rendered is not None
@@ -174,6 +189,7 @@ class Stream(Resource):
             else:
                 self._response.callback(HttpResponse(200, header_lines(self._headers), result))
             return
+
         # The request refers to this resource. The cycle would keep the connection's buffer until a full collection.
         request = self._request
         outflow = self._outflow
@@ -181,11 +197,12 @@ class Stream(Resource):
         self._outflow = None
         if outflow is None or request.channel is None:  # the client has disconnected
             return
+
         outflow.close()
-        if not isinstance(result, Failure):
+        if isinstance(result, Failure):
+            if not result.check(CancelledError):
+                self._on_abort(result.value)
+            abort_request(request)
+        else:
             request.write(result)
             request.finish()
-            return
-        if not result.check(CancelledError):
-            self._on_abort(result.value)
-        abort_request(request)

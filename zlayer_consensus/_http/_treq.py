@@ -71,11 +71,13 @@ class BytesProducer:
 
     def stopProducing(self) -> None:
         """Drop the body: finished requests are in reference cycles until the garbage collector runs."""
-        self._consumer, self._rest = None, memoryview(b"")
+        self._consumer = None
+        self._rest = memoryview(b"")
 
     def _write(self) -> None:
         self._progressed(self.length - len(self._rest))
-        while (consumer := self._consumer) is not None and not self._paused:
+        while self._consumer is not None and not self._paused:
+            consumer = self._consumer
             chunk = bytes(self._rest[:_CHUNK])
             self._rest = self._rest[_CHUNK:]
             if self._rest:
