@@ -31,7 +31,11 @@ class Endpoint(NamedTuple):
 
     @property
     def is_forwarded(self) -> bool:
-        """Whether a follower asks its leader on behalf of a caller, who would rather wait than start again."""
+        """Whether a follower sends this RPC to its leader on behalf of a client.
+
+        For that client, a late reply is better than a failure, so transports give these calls more time on a silent
+        connection.
+        """
         return self.lane in ("forward", "query") or self.name == "read-index"
 
 

@@ -62,13 +62,23 @@ _TYPES_BY_NAME: dict[str, Any] = {
     "node_id": OptionalId,
     "refusal": Word,
 }
-_TYPES: dict[str, Any] = {"int": U64, "str": Text}
-_REFUSALS: dict[type[ConsensusError], dict[str, Any]] = {
-    kind: {name: _TYPES_BY_NAME.get(name) or _TYPES[each.annotation] for name, each in parameters.items()}
-    for kind, parameters in _PARAMETERS.items()
-    if kind.peer_status is not None
-}
-_REFUSAL_OF = {kind.code: kind for kind in _REFUSALS}
+_TYPES_BY_ANNOTATION: dict[str, Any] = {"int": U64, "str": Text}
+
+
+def _attribute_types(kind: type[ConsensusError]) -> dict[str, Any]:
+    """Return the type that each attribute of an error must have on the wire."""
+    types = {}
+    for name, parameter in _PARAMETERS[kind].items():
+        if name in _TYPES_BY_NAME:
+            types[name] = _TYPES_BY_NAME[name]
+        else:
+            types[name] = _TYPES_BY_ANNOTATION[parameter.annotation]
+    return types
+
+
+_REFUSALS = {kind: _attribute_types(kind) for kind in _PARAMETERS if kind.peer_status is not None}
+"""The errors with which a node can refuse a request, and the types of their attributes."""
+_REFUSAL_BY_CODE = {kind.code: kind for kind in _REFUSALS}
 
 
 def encode_error(error: BaseException) -> tuple[int, bytes]:
@@ -76,12 +86,13 @@ def encode_error(error: BaseException) -> tuple[int, bytes]:
 
     An error without a ``peer_status`` is reported as an internal error (status 500), without its text.
     """
-    kind = next((kind for kind in type(error).__mro__ if kind in _REFUSALS), None)
-    if kind is None or not isinstance(error, ConsensusError) or error.peer_status is None:
-        return 500, error_body("internal", "an internal error; the node's log has it")
-    attributes = error.attributes()
-    plain = {name: _clean(attributes[name]) for name in _REFUSALS[kind]}
-    return error.peer_status, error_body(kind.code, str(error), plain)
+    if isinstance(error, ConsensusError) and error.peer_status is not None:
+        for kind in type(error).__mro__:  # a subclass is sent as its nearest base class that the peer knows
+            if kind in _REFUSALS:
+                attributes = error.attributes()
+                plain = {name: _clean(attributes[name]) for name in _REFUSALS[kind]}
+                return error.peer_status, error_body(kind.code, str(error), plain)
+    return 500, error_body("internal", "an internal error; the node's log has it")
 
 
 def error_body(code: str, message: str, attributes: dict[str, Any] | None = None) -> bytes:
@@ -94,7 +105,9 @@ def _clean(value: Any) -> Any:
     if not isinstance(value, str):
         return value
     text = value[:_MAX_TEXT]
-    return text if text.isprintable() else "".join(c if c.isprintable() else "\N{REPLACEMENT CHARACTER}" for c in text)
+    if text.isprintable():
+        return text
+    return "".join(each if each.isprintable() else "\N{REPLACEMENT CHARACTER}" for each in text)
 
 
 def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> ConsensusError:
@@ -106,18 +119,15 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
     :param envelope: the envelope of the request.
     """
     code, message, attributes = _parse(body)
-    kind = _REFUSAL_OF.get(code)
-    if kind is not None and kind.peer_status == status and _REFUSALS[kind].keys() == attributes.keys():
-        try:
-            error = kind(**{name: _attribute(name, attributes[name], hint) for name, hint in _REFUSALS[kind].items()})
-        except ValueError:
-            error = None
-        if error is not None and not (isinstance(error, NodeRemoved) and error.node_id != envelope.sender_id):
-            return error
+    refusal = _decode_refusal(status, code, attributes, envelope)
+    if refusal is not None:
+        return refusal
+
     if status == 413 and not code:
         largest = max(request_limits().values())
         message = f"a proxy in front of it limits the size of requests, and has to allow {largest >> 20} MiB"
     reason = f"{address} responded with {status}: {message}"
+
     if code == UNAUTHENTICATED:
         return PeerRefused(reason, code)
     if status in (400, 404, 405, 411, 412, 413, 415, 417, 426, 431):
@@ -125,6 +135,26 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
     if status in (401, 403, 407, 421):
         return PeerRefused(reason)
     return PeerUnreachable(address, f"it responded with {status}: {message}", sent=True)
+
+
+def _decode_refusal(status: int, code: str, attributes: dict[str, Any], envelope: Envelope) -> ConsensusError | None:
+    """Return the error with which a node has refused a request, or None unless everything matches such an error."""
+    kind = _REFUSAL_BY_CODE.get(code)
+    if kind is None or kind.peer_status != status:
+        return None
+    types = _REFUSALS[kind]
+    if types.keys() != attributes.keys():
+        return None
+
+    try:
+        arguments = {name: _decode_attribute(name, attributes[name], hint) for name, hint in types.items()}
+        error = kind(**arguments)
+    except ValueError:
+        return None
+
+    if isinstance(error, NodeRemoved) and error.node_id != envelope.sender_id:
+        return None
+    return error
 
 
 def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
@@ -136,15 +166,17 @@ def _parse(body: bytes) -> tuple[str, str, dict[str, Any]]:
     return error.code, error.message, error.attributes
 
 
-def _attribute(name: str, value: object, hint: Any) -> object:
-    if name == "cause":
-        return None if value is None else ConsensusError(validate(value, hint))
-    return validate(value, hint)
+def _decode_attribute(name: str, value: object, hint: Any) -> object:
+    if name != "cause":
+        return validate(value, hint)
+    if value is None:
+        return None
+    return ConsensusError(validate(value, hint))
 
 
 # The error of a forwarded operation
 
-_ATTRIBUTES = PlainCodec("error", max_items=cbor.MANY_ITEMS)
+_ATTRIBUTE_CODEC = PlainCodec("error", max_items=cbor.MANY_ITEMS)
 _FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.travels}
 
 
@@ -156,7 +188,7 @@ def encode_forwarded_error(error: ConsensusError) -> tuple[str, bytes]:
     """
     kind = next(kind for kind in type(error).__mro__ if kind in _PARAMETERS)
     attributes = error.attributes()
-    return kind.code, _ATTRIBUTES.encode({name: attributes[name] for name in _PARAMETERS[kind]})
+    return kind.code, _ATTRIBUTE_CODEC.encode({name: attributes[name] for name in _PARAMETERS[kind]})
 
 
 def decode_forwarded_error(code: str, payload: bytes) -> ConsensusError:
@@ -165,13 +197,16 @@ def decode_forwarded_error(code: str, payload: bytes) -> ConsensusError:
     if kind is None:
         return OutcomeUnknown(f"the leader replied with the error {code!r}")
     try:
-        return kind(**_ATTRIBUTES.decode(payload))
+        return kind(**_ATTRIBUTE_CODEC.decode(payload))
     except (ValueError, TypeError) as error:
         return OutcomeUnknown(f"the leader replied with an error that cannot be read ({error})")
 
 
 def is_routine(error: Exception) -> bool:
-    """Return whether a refusal is normal while a member starts or gets a new id. If it lasts, one side logs that."""
+    """Return whether a refusal is normal while a member starts or gets a new id.
+
+    A transport does not log these. If such a refusal persists, one of the two nodes logs that.
+    """
     if isinstance(error, ClusterMismatch):
         return error.expected == NO_CLUSTER_YET
     if isinstance(error, TargetMismatch):
