@@ -63,18 +63,20 @@ class _Peer:
         self.uri = URI.fromBytes(self.urls[STREAM].to_text().encode("ascii"))
         """Where the peer accepts streams."""
         self.version = PROTOCOL_VERSION
-        self._headers: tuple[tuple[Envelope, int, bytes | None], Headers] | None = None
+        self._headers: Headers | None = None
+        self._headers_key: tuple[Envelope, int, bytes | None] | None = None
+        """The envelope, version and authorization for which ``_headers`` were built."""
 
     def headers(self, envelope: Envelope, authorization: bytes | None) -> Headers:
         """Return the headers of a request; they are built again when an identity, the version or the token changes."""
-        cached = self._headers
         key = (envelope, self.version, authorization)
-        if cached is None or cached[0] != key:
+        if self._headers is None or self._headers_key != key:
             headers = Headers({b"Content-Type": [CBOR]})
             for name, value in caller_headers(*key):
                 headers.setRawHeaders(name, [value])
-            cached = self._headers = (key, headers)
-        return cached[1]
+            self._headers = headers
+            self._headers_key = key
+        return self._headers
 
     def refused_version(self, supported: bytes | None) -> None:
         """Use the newest version that both sides support, after the peer has refused ours."""
@@ -144,6 +146,7 @@ class HttpNetwork:
         self._tls = tls
         self._token = None if token_file is None else PeerToken(token_file, self._clock.seconds)
         self._is_loopback_only = self._token is not None and tls is None and not private_network
+        """Whether calls to other machines are refused, because others could read the token on the way."""
         self._wan = wan
         self._idle_timeout = idle_timeout
         self._connect_timeout = connect_timeout
@@ -162,11 +165,13 @@ class HttpNetwork:
             peer = self._peer(address)
         except ValueError as error:
             return fail(PeerUnreachable(address, f"invalid address: {error}", sent=False))
+
         self._last_rpc += 1
         name, body = encode_request(envelope, request, self._last_rpc, peer.version)
         call = _Call(
             self._calls, peer, address, ENDPOINTS[name], envelope, self._last_rpc, body, self.traffic, progress
         )
+
         # Start the timeout first, because sending may fail immediately.
         call.start(self._clock, timeout, self._suspect)
         client = self._client(call.endpoint.lane, self._certified_as(peer, envelope))
@@ -192,16 +197,23 @@ class HttpNetwork:
         return "" if self._token is None else self._token.problem()
 
     def _authorization(self) -> bytes | None:
-        return next(iter(self.authorizations()), None)
+        authorizations = self.authorizations()
+        return authorizations[0] if authorizations else None
 
     def _certified_as(self, peer: _Peer, envelope: Envelope) -> str:
         """Return the member or the host that the peer's certificate has to name."""
         if self._tls is None:
             return ""
-        return peer.uri.host.decode("ascii") if isinstance(self._tls, ClientTls) else envelope.target_name
+        if isinstance(self._tls, ClientTls):
+            host: bytes = peer.uri.host
+            return host.decode("ascii")
+        return envelope.target_name
 
     def _suspect(self, address: str, silent_since: float) -> None:
-        """React to a dead connection. A NAT or firewall that has dropped one has usually dropped them all."""
+        """Shorten the timeouts of the calls to an address, because a connection to it has died.
+
+        A NAT or firewall that has dropped one connection has usually dropped them all.
+        """
         for call in self._calls:
             if call.address == address:
                 call.suspect(silent_since, self._connect_timeout)
@@ -231,7 +243,8 @@ class HttpNetwork:
                 pool = make_pool(self._reactor, _LANES[lane], self._idle_timeout)
                 self._pools.append(pool)
                 agent = Agent.usingEndpointFactory(self._reactor, self._endpoints.towards(member), pool)
-            client = self._clients[lane, member] = make_client(agent)
+            client = make_client(agent)
+            self._clients[lane, member] = client
         return client
 
     def stop(self) -> Deferred[None]:
@@ -240,6 +253,7 @@ class HttpNetwork:
         if self._stop_waiters is not None:
             self._stop_waiters.append(done)
             return done
+
         self._stopped = True
         self._stop_waiters = [done]
         for call in list(self._calls):
@@ -288,7 +302,9 @@ class _Call:
         self._progress = progress
         self._traffic = traffic
         self._worked_at = -math.inf
+        """When the connection was last shown to work. Merely starting to send the request does not show that."""
         self._ends_at = math.inf
+        """When the call times out, once it is connected."""
         self._progressed_at: float | None = None
         """When more of the request was last sent, or more of the reply arrived; None until connected."""
         self._deadline: IDelayedCall | None = None
@@ -318,27 +334,34 @@ class _Call:
             if confirmed:
                 self._worked_at = self._progressed_at
 
-    def suspect(self, silent_since: float, longest_silence: float) -> None:
-        """Shorten the timeout to the duration of a dead connection's silence, unless this call has progressed since.
+    def suspect(self, silent_since: float, forwarded_silence: float) -> None:
+        """Shorten the timeout, because another connection to the peer has died.
 
-        HTTP has no ping, so calls that can legitimately be silent for long keep their timeout: one late heartbeat must
-        not abort them. So do forwarded commands, whose outcome would be unknown; the node repeats them by itself.
+        Unless this call has progressed since the other connection fell silent, it gets as much time again as that
+        silence has lasted so far.
 
-        :param longest_silence: the seconds that other forwarded calls get at least, because the peer may only be slow.
+        Large requests keep their timeout. They can legitimately be silent for long, HTTP has no ping to check on them,
+        and one late heartbeat must not abort them. Forwarded commands keep it too, because their outcome would be
+        unknown; the node repeats them by itself.
+
+        :param silent_since: when the other connection fell silent.
+        :param forwarded_silence: forwarded reads fail no sooner than this many seconds after ``silent_since``, unless
+            their own timeout ends first, because the peer may only be slow.
         """
         if self._body.length > _SMALL_BYTES or self.endpoint.lane == "forward":
             return
-        deadline = self._deadline
+
         now = self._clock.seconds()
-        if (
-            self._progressed_at is not None
-            and self._worked_at < silent_since
-            and deadline is not None
-            and deadline.active()
-        ):
-            silence = max(2 * (now - silent_since), longest_silence if self.endpoint.is_forwarded else 0)
-            self._ends_at = min(self._ends_at, silent_since + silence)
-            deadline.reset(max(0.0, self._ends_at - now))
+        is_connected = self._progressed_at is not None
+        if not is_connected or self._worked_at >= silent_since:
+            return
+        if self._deadline is None or not self._deadline.active():
+            return
+
+        least_silence = forwarded_silence if self.endpoint.is_forwarded else 0
+        allowed_silence = max(2 * (now - silent_since), least_silence)
+        self._ends_at = min(self._ends_at, silent_since + allowed_silence)
+        self._deadline.reset(max(0.0, self._ends_at - now))
 
     def _uploaded(self, size: int) -> None:
         self.progressed(confirmed=size > 0)
@@ -369,14 +392,17 @@ class _Call:
 
     def abandon(self, reason: str, *, refused: bool = False) -> None:
         """Fail the call, and close its connection."""
-        self._finish(Failure(PeerUnreachable(self.address, reason, self._body.is_written, refused)))
+        error = PeerUnreachable(self.address, reason, self._body.is_written, refused)
+        self._finish(Failure(error))
         self._disconnect()
 
     def complete(self, status: int, headers: Headers, body: bytes) -> None:
         """Decode a complete response, and finish the call."""
         self._traffic.received[self._envelope.target_id] += len(body)
-        if status == 426:
-            self._peer.refused_version(headers.getRawHeaders(PROTOCOL_HEADER, [None])[0])
+        if status == 426:  # Upgrade Required: the peer does not support our version of the protocol
+            supported = headers.getRawHeaders(PROTOCOL_HEADER, [None])[0]
+            self._peer.refused_version(supported)
+
         try:
             reply = decode_response(
                 self.endpoint.name,
@@ -394,7 +420,8 @@ class _Call:
 
     def _respond(self, response: IResponse) -> None:
         limit = self.endpoint.reply_limit if response.code == 200 else MAX_ERROR_BYTES
-        self._exchange, self._reader = None, _Reader(self, response, limit)
+        self._reader = _Reader(self, response, limit)
+        self._exchange = None
         response.deliverBody(self._reader)
 
     def _fail(self, failure: Failure) -> None:
@@ -426,6 +453,7 @@ class _Call:
         self._exchange = None
         if exchange is not None:
             exchange.cancel()
+
         reader = self._reader
         self._reader = None
         if reader is not None:
@@ -455,7 +483,8 @@ class _Reader(Protocol):
             self._call.abandon("the reply is larger than its limit")
         else:
             self._parts.append(data)
-            # The replies of these lanes are small, and some come from unknown servers.
+            # In these two lanes, a part of a reply does not restart the timeout. Their replies are small, and some come
+            # from unknown servers, which could keep a call open by sending slowly.
             if self._call.endpoint.lane not in ("control", "probe"):
                 self._call.progressed()
 

@@ -29,15 +29,17 @@ def identity_headers(envelope: Envelope) -> tuple[tuple[bytes, bytes], ...]:
     """
     return (
         (CLUSTER_HEADER, (envelope.cluster_id.hex() or _NONE).encode("ascii")),
-        (FROM_HEADER, _node(envelope.sender_id, envelope.sender_incarnation)),
-        (TO_HEADER, _node(envelope.target_id, envelope.target_incarnation)),
+        (FROM_HEADER, _format_node(envelope.sender_id, envelope.sender_incarnation)),
+        (TO_HEADER, _format_node(envelope.target_id, envelope.target_incarnation)),
     )
 
 
 def caller_headers(envelope: Envelope, version: int, authorization: bytes | None) -> list[tuple[bytes, bytes]]:
     """Return the headers of every request: the protocol version, the identities, and the token if there is one."""
-    token = [] if authorization is None else [(b"Authorization", authorization)]
-    return [(PROTOCOL_HEADER, b"%d" % version), *identity_headers(envelope), *token]
+    headers = [(PROTOCOL_HEADER, b"%d" % version), *identity_headers(envelope)]
+    if authorization is not None:
+        headers.append((b"Authorization", authorization))
+    return headers
 
 
 def parse_identities(cluster: bytes, sender: bytes, target: bytes) -> Envelope:
@@ -45,22 +47,28 @@ def parse_identities(cluster: bytes, sender: bytes, target: bytes) -> Envelope:
 
     :raises ValueError: if a value is malformed; names the header.
     """
-    ends = []
-    for name, value in ((FROM_HEADER, sender), (TO_HEADER, target)):
-        match = _NODE.fullmatch(value)
-        if match is None:
-            raise ValueError(f"the header {name.decode()} is not an id and an incarnation")
-        ends.append((int(match[1]), _id_of(match[2])))
+    sender_id, sender_incarnation = _parse_node(FROM_HEADER, sender)
+    target_id, target_incarnation = _parse_node(TO_HEADER, target)
     if not _CLUSTER.fullmatch(cluster):
         raise ValueError(f"the header {CLUSTER_HEADER.decode()} is not a cluster id")
-    return Envelope(_id_of(cluster), *ends[0], *ends[1], NO_RUN_ID)
+    return Envelope(_parse_id(cluster), sender_id, sender_incarnation, target_id, target_incarnation, NO_RUN_ID)
 
 
-def _id_of(value: bytes) -> bytes:
-    return b"" if value == _NONE.encode() else bytes.fromhex(value.decode("ascii"))
+def _parse_node(name: bytes, value: bytes) -> tuple[int, bytes]:
+    """Return the node id and the incarnation in the value of the header ``name``."""
+    match = _NODE.fullmatch(value)
+    if match is None:
+        raise ValueError(f"the header {name.decode()} is not an id and an incarnation")
+    return int(match[1]), _parse_id(match[2])
 
 
-def _node(node_id: int, incarnation: bytes) -> bytes:
+def _parse_id(value: bytes) -> bytes:
+    if value == _NONE.encode():
+        return b""
+    return bytes.fromhex(value.decode("ascii"))
+
+
+def _format_node(node_id: int, incarnation: bytes) -> bytes:
     return f"{node_id}:{incarnation.hex() or _NONE}".encode("ascii")
 
 
@@ -72,4 +80,6 @@ def format_versions(versions: range) -> bytes:
 def parse_versions(value: bytes) -> range:
     """Parse the result of :func:`format_versions`; empty if it is invalid."""
     match = _VERSIONS.fullmatch(value)
-    return range(int(match[1]), int(match[2]) + 1) if match else range(0)
+    if match is None:
+        return range(0)
+    return range(int(match[1]), int(match[2]) + 1)

@@ -38,7 +38,11 @@ class RpcResource(Resource):
 
     def render(self, request: IRequest) -> bytes | int:
         """Refuse the request, or pass it to Klein."""
-        name = request.postpath[0].decode("ascii", "replace") if len(request.postpath) == 1 else ""
+        if len(request.postpath) == 1:
+            name = request.postpath[0].decode("ascii", "replace")
+        else:
+            name = ""  # no RPC has this name, so the request is refused
+
         head = Head.of(request)
         try:
             self._server.check_route(name, head)
@@ -46,22 +50,24 @@ class RpcResource(Resource):
                 return self._server.upgrade(request, head)
         except Refused as error:
             return self._server.refuse(head, error).set_up(request)
-        return self._klein.render(request)  # type: ignore[return-value]  # Klein's word for NOT_DONE_YET is wider
+        return self._klein.render(request)  # type: ignore[return-value]  # Klein declares a wider type for NOT_DONE_YET
 
     def route(self, head: Head) -> Route:
         """Decide from its head whether the body of a request is read; see :meth:`LimitedSite.serve`.
 
         Paths that are not directly below ``raft`` may not have a body.
         """
-        if head.segments[-2:-1] != (b"raft",):
+        if len(head.segments) < 2 or head.segments[-2] != b"raft":
             return Route()
-        return self._server.route(head.segments[-1].decode("ascii", "replace"), head)
+        name = head.segments[-1].decode("ascii", "replace")
+        return self._server.route(name, head)
 
 
 def _app(server: RpcServer) -> Klein:
     app = Klein()
     for name in ENDPOINTS:
-        app.route("/" + name, methods=["POST"], endpoint=name)(_route(server, name))
+        register = app.route("/" + name, methods=["POST"], endpoint=name)
+        register(_route(server, name))
     return app
 
 

@@ -42,7 +42,7 @@ def raft_service_resource(
     a loopback address. See :ref:`peer-token`.
 
     In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
-    Create the site with ``parsePOSTFormSubmission=False``, or a visitor's form can block the node; see :ref:`forms`.
+    Create the site with ``parsePOSTFormSubmission=False``, or a client's form can block the node; see :ref:`forms`.
     :func:`~zlayer_consensus.network.raft_site` also accepts streams, and does not read bodies that are too large or
     come from a caller that the node refuses.
 
@@ -65,9 +65,13 @@ def raft_service_resource(
         from twisted.internet import reactor
 
         clock = IReactorTime(reactor)
-    token = None if token_file is None else PeerToken(token_file, monotonic(clock).seconds)
+
+    token = None
+    if token_file is not None:
+        token = PeerToken(token_file, monotonic(clock).seconds)
     budget = budget or TimeBudget(clock)
-    return RpcResource(RpcServer(raft_service_of(service), clock, budget, token, insecure, traffic, on_disconnect))
+    server = RpcServer(raft_service_of(service), clock, budget, token, insecure, traffic, on_disconnect)
+    return RpcResource(server)
 
 
 def raft_site(
@@ -94,8 +98,10 @@ def raft_site(
     :raises ConfigError: if ``token_file`` cannot be used.
     """
     root = Resource()
-    site = limited_site(root, limits=SiteLimits(body_rate=0, connections=connections, clients="peers"), reactor=reactor)
+    limits = SiteLimits(body_rate=0, connections=connections, clients="peers")
+    site = limited_site(root, limits=limits, reactor=reactor)
     site.bbr = wan
+
     raft = raft_service_resource(
         service,
         token_file=token_file,

@@ -68,9 +68,12 @@ class StreamNetwork(HttpNetwork):
     async def _connect(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
         peer = self._peer(address)
         stream = make_stream(peer.version)
-        upgrade = ClientUpgrade(peer.uri, caller_headers(envelope, peer.version, self._authorization()), stream)
+        headers = caller_headers(envelope, peer.version, self._authorization())
+        upgrade = ClientUpgrade(peer.uri, headers, stream)
+
         endpoints = self._endpoints.towards(self._certified_as(peer, envelope))
-        await endpoints.endpointForURI(peer.uri).connect(Factory.forProtocol(lambda: upgrade))
+        endpoint = endpoints.endpointForURI(peer.uri)
+        await endpoint.connect(Factory.forProtocol(lambda: upgrade))
         await upgrade.accepted
         return stream
 

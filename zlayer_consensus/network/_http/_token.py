@@ -22,8 +22,8 @@ _log = Logger("zlayer_consensus.network")
 class PeerToken:
     """The token file of the members. A member sends its first line, and accepts every line.
 
-    The file is read again when it is needed, so there is no timer to stop. If it has changed or is gone, and cannot
-    be used, no token is sent or accepted.
+    The file is read again when a token is needed, so there is no timer to stop. If the file is gone, or has changed
+    and is no longer valid, no token is sent or accepted.
 
     :param path: the file, or ``env:NAME``.
     :param seconds: returns monotonic time.
@@ -33,7 +33,8 @@ class PeerToken:
     def __init__(self, path: str | os.PathLike[str], seconds: Callable[[], float]) -> None:
         path = os.fspath(path)
         if not names_variable(path):
-            if not os.path.exists(path):  # what names no file may be the token itself, so it is not shown
+            if not os.path.exists(path):
+                # The error does not show the value, because the user may have passed the token in place of a path.
                 raise ConfigError("token_file", "...", "must be the path of an existing file, or env:NAME")
             path = os.path.abspath(path)  # twistd changes the working directory
         self._path = path
@@ -41,7 +42,7 @@ class PeerToken:
         self._read_at = seconds()
         self._problem = ""
         self._stamp = stamp_of(path)
-        """That of the file from which the tokens were read."""
+        """Identifies the version of the file from which the tokens were read."""
         self._tokens = self._read()
 
     def authorizations(self) -> list[bytes]:
@@ -55,12 +56,15 @@ class PeerToken:
 
     def problem(self) -> str:
         """Return why there is no token, or an empty string if there is one."""
-        return "" if self._current() else f"{self._path} {self._problem}"
+        if self._current():
+            return ""
+        return f"{self._path} {self._problem}"
 
     def _read(self) -> list[bytes]:
-        if tokens := read_tokens("token_file", self._path):
-            return tokens
-        raise ConfigError("token_file", self._path, "is empty")
+        tokens = read_tokens("token_file", self._path)
+        if not tokens:
+            raise ConfigError("token_file", self._path, "is empty")
+        return tokens
 
     def _current(self) -> list[bytes]:
         now = self._seconds()
@@ -74,8 +78,10 @@ class PeerToken:
         try:
             tokens = self._read()
         except ConfigError as error:
-            if self._tokens and stamp is not None and stamp == self._stamp:
-                return  # the file is as it was, but the visitors of a site may have left no descriptor to read it
+            is_unchanged = stamp is not None and stamp == self._stamp
+            if self._tokens and is_unchanged:
+                # Keep the tokens. The clients of a site may just have used up all file descriptors.
+                return
             if error.rule != self._problem:
                 text = "{path} {rule}. Until that is corrected, this node neither sends nor accepts the members' token"
                 _log.error(text, path=self._path, rule=error.rule)

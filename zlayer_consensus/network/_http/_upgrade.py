@@ -19,22 +19,33 @@ from .._stream._client import ClientStream
 from .._stream._server import ServerStream
 from ._headers import PROTOCOL_HEADER
 
-_TOKEN: Final = b"zlayer-raft"
+_PROTOCOL_NAME: Final = b"zlayer-raft"
 _MAX_HEAD: Final = 16 << 10
 
 
 def asks_for_stream(head: Head) -> bool:
     """Return whether a request asks for a stream. One with a body does not."""
     options = b",".join(head.values(b"Connection")).lower().split(b",")
-    asks = b"upgrade" in map(bytes.strip, options) and list(head.values(b"Upgrade")) == [_TOKEN]
-    return asks and not head.values(b"Transfer-Encoding")
+    if b"upgrade" not in map(bytes.strip, options):
+        return False
+    if list(head.values(b"Upgrade")) != [_PROTOCOL_NAME]:
+        return False
+    return not head.values(b"Transfer-Encoding")
 
 
 def switch_to_stream(channel: Channel, version: int, stream: ServerStream) -> None:
     """Respond to a request with 101, and give its connection to a stream."""
     stream.report_memory = channel.connection.hold
-    headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n" % (_TOKEN, PROTOCOL_HEADER, version)
+    headers = b"Connection: Upgrade\r\nUpgrade: %b\r\n%b: %d\r\n" % (_PROTOCOL_NAME, PROTOCOL_HEADER, version)
     channel.connection.upgrade(headers, stream)
+
+
+def _accepts_upgrade(status_line: bytes, headers: list[bytes]) -> bool:
+    """Return whether a response switches to our protocol."""
+    words = status_line.split(b" ")
+    if len(words) < 2 or words[1] != b"101":
+        return False
+    return any(header.lower() == b"upgrade: " + _PROTOCOL_NAME for header in headers)
 
 
 class ClientUpgrade(Protocol):
@@ -51,7 +62,7 @@ class ClientUpgrade(Protocol):
             b"GET %b HTTP/1.1" % uri.originForm,
             b"Host: %b" % uri.netloc,
             b"Connection: Upgrade",
-            b"Upgrade: %b" % _TOKEN,
+            b"Upgrade: %b" % _PROTOCOL_NAME,
             *(b"%b: %b" % header for header in headers),
         ]
         self.accepted: Deferred[None] = Deferred(self._abort)
@@ -70,14 +81,16 @@ class ClientUpgrade(Protocol):
     def dataReceived(self, data: bytes) -> None:
         """Read the head of the response. What follows it belongs to the stream."""
         self._response += data
-        head, end, rest = self._response.partition(b"\r\n\r\n")
-        if not end and len(head) <= _MAX_HEAD:
+        head, separator, rest = self._response.partition(b"\r\n\r\n")
+        if not separator and len(head) <= _MAX_HEAD:
             return
-        status, *headers = head.split(b"\r\n")
-        if status.split(b" ")[1:2] != [b"101"] or b"upgrade: " + _TOKEN not in map(bytes.lower, headers):
+
+        status_line, *headers = head.split(b"\r\n")
+        if not _accepts_upgrade(status_line, headers):
             self._abort()
-            self._fail(Exception(f"it responded with {status[:50].decode('latin-1')!r}"))
+            self._fail(Exception(f"it responded with {status_line[:50].decode('latin-1')!r}"))
             return
+
         stream: Any = self._stream
         # From now on, the transport calls the stream directly.
         self.dataReceived = stream.dataReceived  # type: ignore[method-assign]

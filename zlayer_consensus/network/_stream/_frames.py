@@ -103,7 +103,8 @@ class FrameReader:
         self._wanted = 0
         """The size that ``_partial`` must reach before it is parsed again; 0 if there is no incomplete frame."""
         self._skip = 0
-        self._incomplete = 0, 0
+        """The bytes of an unwanted body that have yet to arrive, and will be dropped."""
+        self._incomplete = (0, 0)
         """The number and the size of the last frame that did not arrive at once."""
 
     @property
@@ -112,7 +113,9 @@ class FrameReader:
         number, size = self._incomplete
         if self._skip:
             return number, size - self._skip
-        return (number, self.buffered) if self._wanted > HEADER_BYTES else None
+        if self._wanted > HEADER_BYTES:
+            return number, self.buffered
+        return None
 
     def feed(self, data: bytes) -> None:
         """Add received bytes. Then call :meth:`next` until it returns None."""
@@ -120,6 +123,7 @@ class FrameReader:
             skipped = min(self._skip, len(data))
             self._skip -= skipped
             data = data[skipped:]
+
         if self._wanted:
             self._partial += data
             self.buffered = len(self._partial)
@@ -130,6 +134,7 @@ class FrameReader:
             self._wanted = 0
         elif self.buffered:
             data = self._data[-self.buffered :] + data
+
         self._data = data
         self.buffered = len(data)
 
@@ -140,23 +145,27 @@ class FrameReader:
         """
         if self._wanted or not self.buffered:
             return None
+
         data = self._data
-        at = len(data) - self.buffered
-        start = at + HEADER_BYTES
-        if start > len(data):
+        header_start = len(data) - self.buffered
+        body_start = header_start + HEADER_BYTES
+        if body_start > len(data):
             self._wait_for(HEADER_BYTES)
             return None
-        size, kind, rpc, status, number = _HEADER.unpack_from(data, at)
+
+        size, kind, rpc, status, number = _HEADER.unpack_from(data, header_start)
         limit = self._limits.get((kind, rpc))
         if limit is None:
             raise BadFrame(404, "not_found", "there is no such RPC", rpc, number)
         if size > limit:
             raise BadFrame(413, "body_too_large", f"the body has {size} bytes, the limit is {limit}", rpc, number)
-        end = start + size
+
+        end = body_start + size
         if end <= len(data):
             self.buffered = len(data) - end
-            return kind, rpc, status, number, data[start:end]
-        self._incomplete = number, HEADER_BYTES + size
+            return kind, rpc, status, number, data[body_start:end]
+
+        self._incomplete = (number, HEADER_BYTES + size)
         if self._wants_body(kind, rpc, number):
             self._wait_for(HEADER_BYTES + size)
         else:
@@ -170,6 +179,7 @@ class FrameReader:
         self._wants_body = lambda _kind, _rpc, _number: False
 
     def _wait_for(self, size: int) -> None:
+        """Keep the start of an incomplete frame until ``size`` bytes of it have arrived."""
         self._partial += memoryview(self._data)[-self.buffered :]
         self._wanted = size
         self._data = b""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -26,7 +26,6 @@ from ._server import SILENCE_TIMEOUT
 
 MakeStream = Callable[[int], ClientStream]
 """Returns an unconnected stream for a version of the protocol."""
-_Reply = TypeVar("_Reply")
 
 _SHORTEST_DELAY: Final = 1.0
 _LONGEST_DELAY: Final = 64.0
@@ -34,11 +33,11 @@ _LONGEST_DELAY: Final = 64.0
 _LOG_AT_DELAY: Final = 8.0
 """The delay at which the failure is logged. Earlier failures are normal while a peer starts or stops."""
 _MAX_LINKS: Final = 4096
-_KEPT_OPEN: Final = ("control", "append", "forward")
+_KEPT_OPEN_LANES: Final = ("control", "append", "forward")
 """The lanes that an election and the writes after it need."""
-_AWAITED: Final = "query"
-"""The lane whose calls wait for their stream, if the peer has accepted others. It is first used for many calls at once,
-and a TLS handshake for each would keep both ends from their heartbeats."""
+_WAITING_LANE: Final = "query"
+"""The lane whose calls wait for their stream to open, if the peer has accepted streams for other lanes. Its use begins
+with many calls at once. As single requests, each would need a TLS handshake, and both nodes would miss heartbeats."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -68,8 +67,8 @@ class StreamPool:
         call :meth:`suspect`.
     :param connect_timeout, idle_timeout: see :class:`~zlayer_consensus.HttpNetwork`.
     :param traffic: counts the bytes.
-    :param keep_open: whether each reply to a member's greeting opens the streams that elections and writes need, or
-        keeps them open.
+    :param keep_open: whether each reply of a member to an :class:`IdentifyRequest` opens the streams that elections
+        and writes need, or keeps them open.
     :param refusal: the log line for a peer at which several attempts have failed, with ``address`` and ``reason``.
     """
 
@@ -113,27 +112,37 @@ class StreamPool:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
         reply = self._send(address, envelope, request, timeout, progress)
         if self._keeps_open and isinstance(request, IdentifyRequest) and envelope.target_incarnation:
-            return self._if_prompt(reply, self._keep_open, address, envelope)
+            return self._on_timely_reply(reply, partial(self._keep_open, address, envelope))
         return reply
 
-    def _if_prompt(self, reply: Deferred[RpcReply], then: Callable[..., RpcReply], *args: object) -> Deferred[RpcReply]:
-        """Call ``then`` with the reply, unless that is late.
+    def _on_timely_reply(self, reply: Deferred[RpcReply], action: Callable[[RpcReply], None]) -> Deferred[RpcReply]:
+        """Call ``action`` with the reply if that arrives within the connect timeout. The reply is passed on either way.
 
-        Opening a stream sends the members' present token. A removed member could delay a reply until that is a new one.
+        A late reply must not open a stream, because that sends the members' current token. A removed member could
+        otherwise delay its reply until the token has been replaced, and so obtain the new one.
         """
-        end = self._clock.seconds() + self._connect_timeout
-        return reply.addCallback(lambda result: then(result, *args) if self._clock.seconds() <= end else result)
+        deadline = self._clock.seconds() + self._connect_timeout
 
-    def _keep_open(self, reply: RpcReply, address: str, envelope: Envelope) -> RpcReply:
-        """Prepare the streams to a member of this node's cluster."""
-        if isinstance(reply, IdentifyReply) and reply.cluster_id == envelope.cluster_id != b"":
-            for lane in _KEPT_OPEN:
-                link = self._links.get((address, lane))
-                if link is None or link.stream is None:
-                    self._reached(reply, address, lane, envelope)
-                elif link.stream.serves(envelope):
-                    link.stream.keep_open()
-        return reply
+        def replied(result: RpcReply) -> RpcReply:
+            if self._clock.seconds() <= deadline:
+                action(result)
+            return result
+
+        return reply.addCallback(replied)
+
+    def _keep_open(self, address: str, envelope: Envelope, reply: RpcReply) -> None:
+        """Open the streams to a peer, or keep them open, if its reply shows that it belongs to this node's cluster."""
+        if not isinstance(reply, IdentifyReply):
+            return
+        if not envelope.cluster_id or reply.cluster_id != envelope.cluster_id:
+            return
+
+        for lane in _KEPT_OPEN_LANES:
+            link = self._links.get((address, lane))
+            if link is None or link.stream is None:
+                self._try_to_open(address, lane, envelope)
+            elif link.stream.serves(envelope):
+                link.stream.keep_open()
 
     def _send(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
@@ -142,21 +151,23 @@ class StreamPool:
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):
             return link.stream.call(envelope, request, timeout, progress)
-        if lane == _AWAITED and self.is_used(address):
+        if lane == _WAITING_LANE and self.is_used(address):
             return Deferred.fromCoroutine(self._send_when_open(address, envelope, request, timeout, progress))
+
         reply = self._call_single(address, envelope, request, timeout, progress)
         if isinstance(request, ProbeRequest):
             return reply  # each needs a new connection
         if isinstance(request, IdentifyRequest):
             return reply  # a node serves this even before it joins the cluster, when it accepts no streams
+
         if link is not None and link.stream is None:
             link.bypassed = True
-        return self._if_prompt(reply, self._reached, address, lane, envelope)
+        return self._on_timely_reply(reply, lambda _reply: self._try_to_open(address, lane, envelope))
 
     async def _send_when_open(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
     ) -> RpcReply:
-        opening = Deferred.fromCoroutine(self.open(address, _AWAITED, envelope))
+        opening = Deferred.fromCoroutine(self.open(address, _WAITING_LANE, envelope))
         try:
             stream = await opening.addTimeout(timeout, self._clock)
         except ConnectionError:
@@ -170,12 +181,13 @@ class StreamPool:
 
         :raises ConnectionError: if that fails, or the next attempt is not due yet.
         """
-        self._reached(None, address, lane, envelope)
+        self._try_to_open(address, lane, envelope)
         link = self._links.get((address, lane), _Link())
         if link.attempt is not None:
             finished: Deferred[None] = Deferred()  # cancelling this leaves the attempt to other callers
             _ = link.attempt.addCallback(finished.callback)
             await finished
+
         if link.stream is None or not link.stream.serves(envelope):
             raise ConnectionError("it accepts no stream")
         return link.stream
@@ -197,23 +209,28 @@ class StreamPool:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
-    def _reached(self, reply: _Reply, address: str, lane: str, envelope: Envelope) -> _Reply:
-        """Try to open a stream, now that the peer has replied to a single request."""
-        if not self._stopped:
-            if len(self._links) >= _MAX_LINKS:
-                self._links = {key: link for key, link in self._links.items() if link.stream or link.attempt}
-                self._logged.clear()
-            link = self._links.setdefault((address, lane), _Link())
-            if link.stream is not None and link.stream.serves(envelope):
-                return reply  # the stream was opened while this request was in flight
-            if link.attempt is None and self._clock.seconds() >= link.next_at:
-                if link.stream is not None:  # to another node at this address, or in another cluster
-                    link.stream.retire()
-                    link.stream = None
-                attempt = Deferred.fromCoroutine(self._open_stream(link, address, envelope))
-                link.attempt = None if attempt.called else attempt
-                _ = attempt.addTimeout(2 * self._connect_timeout, self._clock).addErrback(self._refused, link, address)
-        return reply
+    def _try_to_open(self, address: str, lane: str, envelope: Envelope) -> None:
+        """Start an attempt to open a stream, unless one is open, an attempt is pending, or the next is not due yet."""
+        if self._stopped:
+            return
+        if len(self._links) >= _MAX_LINKS:
+            self._links = {key: link for key, link in self._links.items() if link.stream or link.attempt}
+            self._logged.clear()
+
+        link = self._links.setdefault((address, lane), _Link())
+        if link.stream is not None and link.stream.serves(envelope):
+            return
+        if link.attempt is not None or self._clock.seconds() < link.next_at:
+            return
+
+        if link.stream is not None:  # it leads to another node at this address, or belongs to another cluster
+            link.stream.retire()
+            link.stream = None
+
+        attempt = Deferred.fromCoroutine(self._open_stream(link, address, envelope))
+        link.attempt = None if attempt.called else attempt
+        _ = attempt.addTimeout(2 * self._connect_timeout, self._clock)
+        _ = attempt.addErrback(self._refused, link, address)
 
     async def _open_stream(self, link: _Link, address: str, envelope: Envelope) -> None:
         make_stream = partial(
@@ -229,6 +246,7 @@ class StreamPool:
             traffic=self._traffic,
         )
         stream = await self._connect(address, envelope, make_stream)
+
         link.stream = stream
         link.attempt = None
         link.bypassed = False
@@ -241,6 +259,7 @@ class StreamPool:
         link.attempt = None
         if failure.check(CancelledError) and self._stopped:
             return
+
         delay = next(link.delays)
         link.next_at = self._clock.seconds() + delay
         if delay == _LOG_AT_DELAY and address not in self._logged:
@@ -276,4 +295,7 @@ class StreamPool:
     def _check_streams(self) -> None:
         self._next_check = math.inf
         now = self._clock.seconds()
-        self._schedule_check(min((stream.check_timeouts(now) for stream in list(self._streams)), default=math.inf))
+        due = math.inf
+        for stream in list(self._streams):
+            due = min(due, stream.check_timeouts(now))
+        self._schedule_check(due)

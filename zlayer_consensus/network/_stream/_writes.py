@@ -19,8 +19,11 @@ WriteFrame = Callable[[Sequence[bytes]], object]
 def frame_writer(transport: Any) -> WriteFrame:
     """Return a replacement for ``transport.writeSequence`` that gives the data to a socket at once.
 
-    The caller must be the transport's streaming producer, and may be resumed without having been paused. The peer must
-    have received what was written before, and nothing may be written in another way afterwards.
+    The caller must be registered as the transport's streaming producer. Its ``resumeProducing`` may be called without
+    an earlier ``pauseProducing``.
+
+    These writes would overtake data that was put into the transport's buffer in another way. So the peer must have
+    received all that was written before, and all later writes must use the returned function.
     """
     if _is_socket(transport):
         direct = _DirectTransport(transport)
@@ -28,7 +31,7 @@ def frame_writer(transport: Any) -> WriteFrame:
     if isinstance(transport, TLSMemoryBIOProtocol) and _is_socket(transport.transport):
         tls: Any = transport
         tls.transport = _DirectTransport(tls.transport)
-        # Not the method of the usual subclass, which gathers small writes until the next turn.
+        # The transport is usually a BufferingTLSTransport, whose own write holds small writes until the next turn.
         return lambda parts: TLSMemoryBIOProtocol.write(tls, b"".join(parts))
     write: WriteFrame = transport.writeSequence
     return write
@@ -39,7 +42,7 @@ def _is_socket(transport: object) -> bool:
 
 
 class _DirectTransport:
-    """Stands in for a TCP transport, and leaves only that data to its buffer which the socket does not take."""
+    """Wraps a TCP transport, and writes directly to its socket. Only what the socket does not take is buffered."""
 
     def __init__(self, transport: Any) -> None:
         self._transport = transport
@@ -51,9 +54,13 @@ class _DirectTransport:
         """See ``ITransport``."""
         transport = self._transport
         is_flushed = transport.producer is not None and not transport.producerPaused
-        # In place of a number, a broken connection returns an exception. The reactor will get that, too.
-        if is_flushed and isinstance(sent := transport.writeSomeData(data), int):
-            data = data[sent:]
+        if is_flushed:
+            sent = transport.writeSomeData(data)
+            # In place of a number, a broken connection returns an exception. The reactor will get that, too.
+            if isinstance(sent, int):
+                data = data[sent:]
+
         if data:
-            transport.producerPaused = True  # the transport resets this when its buffer is empty, and only then
+            # Use this flag to record that the buffer has data. The transport resets it exactly when that is empty.
+            transport.producerPaused = True
             transport.write(data)
