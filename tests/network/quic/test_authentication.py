@@ -165,7 +165,7 @@ class CallerTests(AuthenticationTestCase):
         get_frame = sender.get_frame
         self.patch(sender, "get_frame", lambda size: get_frame(min(size, *sizes)))
         for segment in (greeting, b"".join(request)):
-            caller.connection._send_segment(segment, False, now)
+            caller.connection._send_segment(segment, now, is_small=False)
         packets = [packet for datagram, _ in quic.datagrams_to_send(now) for packet in packets_of(datagram)]
         for packet in packets:
             self.listener._port.datagramReceived(packet, caller.port._socket.address)

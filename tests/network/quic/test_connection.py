@@ -185,7 +185,7 @@ class SilenceTests(SimulatedCase):
     def test_call_fails_if_too_much_data_is_buffered_behind_a_missing_segment(self) -> None:
         self.patch(_connection, "_MAX_HELD", 50_000)
         caller = self.connect()
-        caller.connection._sent += 1
+        caller.connection._next_to_send += 1
         call = caller.call(append(100_000))
         self.network.run(2)
         self.assertIn("too much data", str(self.failureResultOf(call, PeerUnreachable).value))
@@ -245,7 +245,7 @@ class AbuseTests(SimulatedCase):
 
     def test_handshakes_from_many_hosts_are_limited(self) -> None:
         """The listener limits both the rate of new handshakes and the number of unfinished ones."""
-        self.patch(_server, "_HANDSHAKES", 4)
+        self.patch(_server, "_MAX_HANDSHAKES", 4)
         hosts: set[str] = set()
         for second in range(2):
             for number in range(6):

@@ -45,7 +45,8 @@ class Quic(QuicConnection):
     """
 
     def __init__(self, tls: PeerTls, retried: tuple[bytes, bytes] | None = None) -> None:
-        (certificate, *chain), key = tls.credentials
+        certificates, key = tls.credentials
+        certificate, *chain = certificates
         configuration = QuicConfiguration(
             is_client=retried is None,
             alpn_protocols=[_PROTOCOL],
@@ -59,12 +60,14 @@ class Quic(QuicConnection):
             private_key=key,
             verify_mode=ssl.CERT_NONE,
         )
+
         original, retry = retried or (None, None)
         super().__init__(
             configuration=configuration, original_destination_connection_id=original, retry_source_connection_id=retry
         )
         self._ack_delay = ACK_DELAY
-        self._local_max_streams_uni.value = self._local_max_streams_uni.sent = _PEER_STREAMS
+        self._local_max_streams_uni.value = _PEER_STREAMS
+        self._local_max_streams_uni.sent = _PEER_STREAMS
 
     def _initialize(self, peer_cid: bytes) -> None:
         super()._initialize(peer_cid)
@@ -73,8 +76,9 @@ class Quic(QuicConnection):
     def receive_datagram(self, data: bytes, addr: NetworkAddress, now: float) -> None:
         """Process a datagram, unless an earlier one has caused an error.
 
-        aioquic would go on until it has sent that error, in whatever state it has left the handshake. A caller could
-        then finish the handshake with a certificate whose key it does not have.
+        aioquic itself would keep processing datagrams until it has sent that error to the peer, although the failed
+        step may have left the handshake half done. A caller could then finish the handshake with a certificate whose
+        key it does not have.
         """
         if not self.is_closing():
             super().receive_datagram(data, addr, now)

@@ -21,8 +21,9 @@ from ._aioquic import Quic
 from ._connection import Connection
 from ._port import Port
 
-_LANES: Final = ("control", "append", "forward")
-"""Snapshots stay on TCP, which takes far less CPU time for them. A probe asks whether the TCP port is closed."""
+_QUIC_LANES: Final = ("control", "append", "forward")
+"""The lanes that use QUIC. Snapshots stay on TCP, which takes far less CPU time for them. So do probes, whose purpose
+is to find out whether the peer's TCP port is closed."""
 
 
 @implementer(INetwork)
@@ -50,7 +51,8 @@ class QuicNetwork(StreamNetwork):
             self._clock,
             call_single=super().call,
             connect=self._connect_quic,
-            died=lambda _address, _since: None,  # this says nothing about TCP, and QUIC notices silence by itself
+            # A dead QUIC connection says nothing about TCP, and the other QUIC connections notice silence themselves.
+            died=lambda _address, _since: None,
             connect_timeout=self._connect_timeout,
             idle_timeout=self._idle_timeout,
             traffic=self.traffic,
@@ -69,7 +71,8 @@ class QuicNetwork(StreamNetwork):
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
-        pool = self._quic if ENDPOINT_OF[type(request)].lane in _LANES else self._pool
+        lane = ENDPOINT_OF[type(request)].lane
+        pool = self._quic if lane in _QUIC_LANES else self._pool
         return pool.call(address, envelope, request, timeout, progress)
 
     def transport(self, address: str) -> str:
@@ -83,9 +86,11 @@ class QuicNetwork(StreamNetwork):
         stopped = super().stop()
         if self._keep_alive is not None:
             self._keep_alive.cancel()
+        self._keep_alive = None
+
         ports = self._ports.values()
         self._ports = {}
-        self._keep_alive = None
+        # A repeated call also waits for the ports that an earlier call is still closing.
         closed: Deferred[None] = Deferred()
         closing = gatherResults([self._ports_closed, *(port.close("this network was stopped") for port in ports)])
         self._ports_closed = closing.addCallback(lambda _: closed.callback(None))
@@ -94,7 +99,8 @@ class QuicNetwork(StreamNetwork):
     async def _connect_quic(self, address: str, envelope: Envelope, make_stream: MakeStream) -> ClientStream:
         tcp = await self._pool.open(address, "control", envelope)
         transport: Any = tcp.transport
-        peer, version = transport.getPeer(), self._peer(address).version  # so a name needs no second lookup
+        peer = transport.getPeer()  # QUIC uses the IP address of the TCP connection, so a name needs no second lookup
+        version = self._peer(address).version
         stream = make_stream(version)
         accepted: Deferred[None] = Deferred()
 
@@ -103,7 +109,8 @@ class QuicNetwork(StreamNetwork):
             accepted.callback(None)
 
         def ended(connection: Connection, reason: str) -> None:
-            self._connections.pop(connection).dependents.discard(stream)
+            tcp_stream = self._connections.pop(connection)
+            tcp_stream.dependents.discard(stream)
             if not accepted.called:
                 accepted.errback(ConnectionError(reason))
 
@@ -113,7 +120,9 @@ class QuicNetwork(StreamNetwork):
         self._connections[connection] = tcp
         tcp.dependents.add(stream)
         self._keep_tcp_open()
-        greeting = b" ".join([b"%d" % version, *(value for _, value in identity_headers(envelope))])
+
+        identities = [value for _, value in identity_headers(envelope)]
+        greeting = b" ".join([b"%d" % version, *identities])
         connection.connect((peer.host, peer.port), greeting)
         try:
             await accepted
@@ -125,14 +134,17 @@ class QuicNetwork(StreamNetwork):
     def _port_for(self, host: str) -> Port:
         """Return the socket for connections to an IP address. Other machines cannot reach the one for local peers."""
         target = ip_address(host)
-        anywhere, loopback = ("", "127.0.0.1") if target.version == 4 else ("::", "::1")
-        interface = loopback if target.is_loopback else anywhere
+        if target.version == 4:
+            interface = "127.0.0.1" if target.is_loopback else ""
+        else:
+            interface = "::1" if target.is_loopback else "::"
+
         if interface not in self._ports:
             self._ports[interface] = Port(self._reactor, self._clock, (interface, 0))
         return self._ports[interface]
 
     def _keep_tcp_open(self) -> None:
-        """Keep the TCP streams beside the QUIC connections from their idle timeout."""
+        """Ping the TCP streams beside the QUIC connections periodically, so that they are not closed as idle."""
         if self._keep_alive is not None and self._keep_alive.active():
             self._keep_alive.cancel()
         self._keep_alive = None
@@ -143,5 +155,6 @@ class QuicNetwork(StreamNetwork):
 
     def _tcp_ended(self, stream: ClientStream) -> None:
         """Close the QUIC connections beside a TCP stream: a process that has died sends nothing over UDP."""
-        for connection in [connection for connection, tcp in self._connections.items() if tcp is stream]:
+        affected = [connection for connection, tcp in self._connections.items() if tcp is stream]
+        for connection in affected:
             connection.abort("the TCP connection beside it has ended")

@@ -45,13 +45,17 @@ class QueueAwareCubic(QuicCongestionControl):
     """Controls the window of one connection, in bytes. aioquic derives its pacing from the window."""
 
     def __init__(self, *, max_datagram_size: int) -> None:
-        self._packet = max_datagram_size
+        self._packet_bytes = max_datagram_size
         self._set_window(_INITIAL_PACKETS * max_datagram_size)
-        self._recent: deque[float] = deque([0.0], maxlen=12)
+        self._recent_rtts: deque[float] = deque([0.0], maxlen=12)
         """The latest round-trip times. Their minimum hides a short stall of either process."""
-        self._shortest = self._shortest_before = math.inf
-        self._forget_at = -math.inf
+        self._shortest_rtt = math.inf
+        """The shortest round trip in the current period, which ends at ``_period_ends_at``."""
+        self._previous_shortest_rtt = math.inf
+        """The shortest round trip in the previous period."""
+        self._period_ends_at = -math.inf
         self._growth = 1.0
+        """The fraction by which the window grows in a round trip without a queue."""
         self._reduced_at = -math.inf
         self._peak = 0.0
         self._peak_at = -math.inf
@@ -59,13 +63,16 @@ class QueueAwareCubic(QuicCongestionControl):
         self._losses: deque[int] = deque(maxlen=_HEAVY_LOSS)
         """For each of the latest losses, how many packets had been acknowledged or lost by then."""
         self._settled = 0
+        """How many packets have been acknowledged or lost."""
 
     def on_rtt_measurement(self, *, now: float, rtt: float) -> None:
         """Record a round-trip time."""
-        self._recent.append(rtt)
-        if now >= self._forget_at:
-            self._shortest_before, self._shortest, self._forget_at = self._shortest, rtt, now + _BASE_SECONDS
-        self._shortest = min(self._shortest, rtt)
+        self._recent_rtts.append(rtt)
+        if now >= self._period_ends_at:
+            self._previous_shortest_rtt = self._shortest_rtt
+            self._shortest_rtt = rtt
+            self._period_ends_at = now + _BASE_SECONDS
+        self._shortest_rtt = min(self._shortest_rtt, rtt)
 
     def on_packet_sent(self, *, packet: QuicSentPacket) -> None:
         """Count a packet as in flight."""
@@ -75,18 +82,22 @@ class QueueAwareCubic(QuicCongestionControl):
         """Raise the window, if the sender uses it."""
         size = packet.sent_bytes
         window = self._window
-        used = 2 * self.bytes_in_flight >= window
+        is_window_used = 2 * self.bytes_in_flight >= window
         self.bytes_in_flight -= size
         self._settled += 1
-        if not used or (packet.sent_time or 0.0) <= self._reduced_at:
+
+        sent_at = packet.sent_time or 0.0
+        if not is_window_used or sent_at <= self._reduced_at:
             return
+
         if now < self._peak_at or self._has_queue():
             self._growth = _FAST_GROWTH
             if self._peak_at == -math.inf:
                 self._peak = window
                 self._peak_at = now
-            target = self._peak + _C * self._packet * (now - self._peak_at) ** 3
-            growth = min(_FAST_GROWTH, max(target - window, _RENO_GROWTH * self._packet) / window)
+            target = self._peak + _C * self._packet_bytes * (now - self._peak_at) ** 3
+            increase = max(target - window, _RENO_GROWTH * self._packet_bytes)
+            growth = min(_FAST_GROWTH, increase / window)
         else:
             growth = self._growth
         self._set_window(window + growth * size)
@@ -96,15 +107,17 @@ class QueueAwareCubic(QuicCongestionControl):
         congested = self._has_queue()
         for packet in packets:
             self.bytes_in_flight -= packet.sent_bytes
-            if (packet.sent_time or 0.0) <= self._reduced_at:
+            sent_at = packet.sent_time or 0.0
+            if sent_at <= self._reduced_at:
                 continue
+
             self._settled += 1
             self._losses.append(self._settled)
             heavy = len(self._losses) == _HEAVY_LOSS and self._settled - self._losses[0] < _HEAVY_LOSS_AMONG
             if heavy:
                 self._reduce(now, _BETA)
             elif congested:  # no further than it takes to empty the queue
-                self._reduce(now, max(_BETA, self._base_rtt() / min(self._recent)))
+                self._reduce(now, max(_BETA, self._base_rtt() / min(self._recent_rtts)))
 
     def on_packets_expired(self, *, packets: Iterable[QuicSentPacket]) -> None:
         """Forget packets that are neither acknowledged nor lost."""
@@ -117,25 +130,29 @@ class QueueAwareCubic(QuicCongestionControl):
         self._peak_at = -math.inf
 
     def _base_rtt(self) -> float:
-        return min(self._shortest, self._shortest_before)
+        return min(self._shortest_rtt, self._previous_shortest_rtt)
 
     def _has_queue(self) -> bool:
-        rtt = min(self._recent)
+        rtt = min(self._recent_rtts)
         base = self._base_rtt()
         wait = rtt - base
         if wait <= max(_QUEUE_FRACTION * base, _QUEUE_SECONDS):
             return False
-        return self.bytes_in_flight * wait / rtt > _QUEUE_PACKETS * self._packet
+        return self.bytes_in_flight * wait / rtt > _QUEUE_PACKETS * self._packet_bytes
 
     def _reduce(self, now: float, factor: float) -> None:
         # A flow that has not reached its last peak yields more, so that a new flow gets its share sooner.
-        self._peak = self._window * (1 if self._window >= self._peak else (1 + factor) / 2)
+        if self._window >= self._peak:
+            self._peak = self._window
+        else:
+            self._peak = self._window * ((1 + factor) / 2)
+
         self._reduced_at = now
         self._growth = _FAST_GROWTH
         self._set_window(factor * self._window)
-        self._peak_at = now + math.cbrt((self._peak - self._window) / self._packet / _C)
+        self._peak_at = now + math.cbrt((self._peak - self._window) / self._packet_bytes / _C)
         self._losses.clear()
 
     def _set_window(self, window: float) -> None:
-        self._window: float = min(max(window, _MIN_PACKETS * self._packet), _MAX_BYTES)
+        self._window: float = min(max(window, _MIN_PACKETS * self._packet_bytes), _MAX_BYTES)
         self.congestion_window = int(self._window)

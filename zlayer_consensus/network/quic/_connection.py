@@ -44,9 +44,10 @@ _MAX_BURSTS: Final = 8
 _MAX_UNACKNOWLEDGED: Final = 4 << 20
 """The producer is paused while more bytes than this wait for the peer."""
 _MAX_HELD: Final = 32 << 20
+"""Maximum bytes of segments that cannot be delivered yet. aioquic cannot slow a sender down, so the connection is
+closed beyond that."""
 _SEGMENT_OVERHEAD: Final = 128
-"""The memory for segments that cannot be delivered yet, and what each takes besides its data. aioquic cannot slow a
-sender down, so the connection is closed beyond that."""
+"""The bytes of memory that such a segment takes besides its data."""
 _HANDSHAKE_DATAGRAMS: Final = 100
 """How many datagrams a peer may send before it is accepted. A handshake takes about five."""
 _PING_INTERVAL: Final = 0.75
@@ -54,6 +55,8 @@ _PING_INTERVAL: Final = 0.75
 _KEY_DATAGRAMS = 1 << 22
 """Datagrams after which a client updates the keys. RFC 9001 allows twice as many, and aioquic never does it itself."""
 _TIMER_RESOLUTION: Final = 0.001
+_END_OF_TURN: Final = -math.inf
+"""The time at which something is due that should happen at the end of this turn of the event loop."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -98,10 +101,11 @@ class Connection:
         self._ping_at = clock.seconds() + _PING_INTERVAL if self._is_client else math.inf
 
         self._written: list[bytes] = []
-        self._sent = 0
+        self._next_to_send = 0
         """The number of the next segment to send."""
         self._long_stream: int | None = None
         self._copies: list[bytes] = []
+        """The small segments that have been sent once, and are to be sent again at ``_copies_at``."""
         self._copies_at = math.inf
         self._producer: IPushProducer | None = None
         self._producing = True
@@ -109,8 +113,9 @@ class Connection:
         self._partial: dict[int, bytearray] = {}
         """The start of a segment, by stream."""
         self._held: dict[int, bytes] = {}
+        """The complete segments that have not been delivered yet, by number."""
         self._held_bytes = 0
-        self._delivered = 0
+        self._next_to_deliver = 0
         """The number of the next segment to deliver."""
         self._reading = True
         self.add_id(quic.host_cid)
@@ -130,7 +135,7 @@ class Connection:
     def attach(self, protocol: Protocol) -> None:
         """Pass what follows the peer's greeting to a protocol. A server responds with an empty greeting."""
         if not self._is_client:
-            self._send_segment(b"", True, self._clock.seconds())
+            self._send_segment(b"", self._clock.seconds(), is_small=True)
         self._protocol = protocol
         transport: Any = self
         protocol.makeConnection(transport)
@@ -147,10 +152,13 @@ class Connection:
         except Exception:
             self._crashed()
         self._deliver()
-        self._wake(-math.inf)
+        self._wake(_END_OF_TURN)
 
     def abort(self, reason: str = "the certificate has been revoked") -> None:
-        """End the connection at once, and send the reason to the peer. The default is for revocation lists."""
+        """End the connection at once, and send the reason to the peer.
+
+        When a new revocation list names the peer's certificate, this method is called without a reason.
+        """
         self._end(reason, reason)
 
     def _end(self, reason: str, for_peer: str = "") -> None:
@@ -161,6 +169,7 @@ class Connection:
             self._timer.cancel()
         for connection_id in self._ids:
             self._port.connections.pop(connection_id, None)
+
         with suppress(Exception):  # aioquic may have failed before; the peer then notices the silence
             self._quic.close(reason_phrase=for_peer[:200])
             self._transmit(self._clock.seconds())
@@ -168,6 +177,7 @@ class Connection:
         self._written = []
         self._held = {}
         self._partial = {}
+
         self._ended(self, reason)
         if self._protocol is not None:
             self._protocol.connectionLost(Failure(ConnectionLost(reason)))
@@ -189,7 +199,7 @@ class Connection:
         """Send bytes at the end of this turn."""
         if self._open:
             self._written.extend(data)
-            self._wake(-math.inf)
+            self._wake(_END_OF_TURN)
 
     def registerProducer(self, producer: IPushProducer, streaming: bool) -> None:
         """Pause this producer while too much is unacknowledged."""
@@ -206,7 +216,7 @@ class Connection:
     def resumeProducing(self) -> None:
         """Deliver received data again."""
         self._reading = True
-        self._wake(-math.inf)
+        self._wake(_END_OF_TURN)
 
     def loseConnection(self) -> None:
         """Send what was written, without waiting for its acknowledgement, and close the connection."""
@@ -222,29 +232,40 @@ class Connection:
     # Receiving
 
     def _handle_events(self) -> None:
-        while self._open and (event := self._quic.next_event()) is not None:
+        while self._open:
+            event = self._quic.next_event()
+            if event is None:
+                return
+
             if isinstance(event, events.StreamDataReceived) and self.certified:
                 self._stream_received(event)
             elif isinstance(event, events.HandshakeCompleted):
-                # A client has sent nothing but its hello so far. If it ends here, that is all the server learns.
-                try:
-                    self.certified = self._tls.verify(
-                        self, event.peer_certificates, self._wanted, of_server=self._is_client
-                    )
-                except HandshakeFailed as error:
-                    self._end(error.reason, "the certificate is refused, and the log of the refusing node says why")
+                self._check_certificate(event)
             elif isinstance(event, events.ConnectionIdIssued):
                 self.add_id(event.connection_id)
             elif isinstance(event, events.ConnectionIdRetired):
                 self._ids.discard(event.connection_id)
                 self._port.connections.pop(event.connection_id, None)
             elif isinstance(event, events.ConnectionTerminated):
-                silent = event.reason_phrase == "Idle timeout"
-                self._end("no UDP packets arrive from it" if silent else f"closed with {event.reason_phrase[:200]!r}")
+                if event.reason_phrase == "Idle timeout":
+                    self._end("no UDP packets arrive from it")
+                else:
+                    self._end(f"closed with {event.reason_phrase[:200]!r}")
             elif isinstance(event, events.StreamDataReceived | events.StreamReset | events.StopSendingReceived):
                 self.abort("it does not follow the protocol")
 
+    def _check_certificate(self, event: events.HandshakeCompleted) -> None:
+        """Set :attr:`certified`, or end the connection.
+
+        A client has sent nothing but its ClientHello so far, so a server that it refuses here learns nothing more.
+        """
+        try:
+            self.certified = self._tls.verify(self, event.peer_certificates, self._wanted, of_server=self._is_client)
+        except HandshakeFailed as error:
+            self._end(error.reason, "the certificate is refused, and the log of the refusing node says why")
+
     def _stream_received(self, event: events.StreamDataReceived) -> None:
+        """Cut the data of a QUIC stream into segments, and hold each new one until :meth:`_deliver` passes it on."""
         data = self._partial.pop(event.stream_id, bytearray())
         data += event.data
         while len(data) >= _HEADER.size:
@@ -252,18 +273,21 @@ class Connection:
             end = _HEADER.size + size
             if len(data) < end:
                 break
-            if number >= self._delivered and number not in self._held:
+            is_duplicate = number < self._next_to_deliver or number in self._held
+            if not is_duplicate:
                 self._held[number] = bytes(data[_HEADER.size : end])
                 self._held_bytes += size + _SEGMENT_OVERHEAD
             del data[:end]
+
         if data and not event.end_stream:
             self._partial[event.stream_id] = data
         if self._held_bytes > _MAX_HELD:
             self.abort("too much data has arrived that cannot be processed yet")
 
     def _deliver(self) -> None:
-        while self._reading and (data := self._held.pop(self._delivered, None)) is not None:
-            self._delivered += 1
+        while self._reading and self._next_to_deliver in self._held:
+            data = self._held.pop(self._next_to_deliver)
+            self._next_to_deliver += 1
             self._held_bytes -= len(data) + _SEGMENT_OVERHEAD
             try:
                 if self._protocol is None:
@@ -276,14 +300,20 @@ class Connection:
     # Sending
 
     def _wake(self, due: float) -> None:
-        """Call :meth:`_work` no later than ``due``. Minus infinity is the end of this turn."""
-        if self._open and due < self._timer_at:
-            self._timer_at = due
-            delay = 0.0 if due == -math.inf else max(due - self._clock.seconds(), _TIMER_RESOLUTION)
-            if self._timer is None:
-                self._timer = self._clock.callLater(delay, self._work)
-            else:
-                self._timer.reset(delay)
+        """Call :meth:`_work` no later than ``due``."""
+        if not self._open or due >= self._timer_at:
+            return
+
+        self._timer_at = due
+        if due == _END_OF_TURN:
+            delay = 0.0
+        else:
+            delay = max(due - self._clock.seconds(), _TIMER_RESOLUTION)
+
+        if self._timer is None:
+            self._timer = self._clock.callLater(delay, self._work)
+        else:
+            self._timer.reset(delay)
 
     def _work(self) -> None:
         """Do everything that is due."""
@@ -292,6 +322,7 @@ class Connection:
         self._deliver()
         if not self._open:
             return
+
         quic = self._quic
         now = self._clock.seconds()
         try:
@@ -302,7 +333,8 @@ class Connection:
             self._handle_events()
             self._update_producer()
             if self._open:
-                self._wake(min(quic.get_timer() or math.inf, self._ping_at, self._copies_at))
+                quic_due = quic.get_timer() or math.inf
+                self._wake(min(quic_due, self._ping_at, self._copies_at))
         except Exception:  # a connection without a timer would hang
             self._crashed()
 
@@ -314,26 +346,31 @@ class Connection:
         if self._is_client and self._datagrams >= _KEY_DATAGRAMS:
             self._datagrams = 0
             quic.request_key_update()
+
         if now >= self._copies_at:
             copies = self._copies
             self._copies = []
             self._copies_at = math.inf
             for segment in copies:
                 self._send_alone(segment)
+
         if self._written and self.certified:
             data = b"".join(self._written)
             self._written = []
+            is_small = len(data) <= _SMALL_BYTES
             for start in range(0, len(data), _SEGMENT_BYTES):
-                self._send_segment(data[start : start + _SEGMENT_BYTES], len(data) <= _SMALL_BYTES, now)
+                self._send_segment(data[start : start + _SEGMENT_BYTES], now, is_small=is_small)
+
         self._transmit(now)
 
-    def _send_segment(self, data: bytes, small: bool, now: float) -> None:
-        segment = _HEADER.pack(self._sent, len(data)) + data
-        self._sent += 1
-        if small and self._send_alone(segment):
+    def _send_segment(self, data: bytes, now: float, *, is_small: bool) -> None:
+        segment = _HEADER.pack(self._next_to_send, len(data)) + data
+        self._next_to_send += 1
+        if is_small and self._send_alone(segment):
             self._copies.append(segment)
             self._copies_at = min(self._copies_at, now + _COPY_DELAY)
             return
+
         if self._long_stream is None:
             self._long_stream = self._quic.get_next_available_stream_id(is_unidirectional=True)
         self._quic.send_stream_data(self._long_stream, segment)
@@ -343,14 +380,15 @@ class Connection:
         quic = self._quic
         if quic.window_room < len(segment) or quic.open_streams >= _MAX_STREAMS:
             return False
-        quic.send_stream_data(quic.get_next_available_stream_id(is_unidirectional=True), segment, end_stream=True)
+        stream_id = quic.get_next_available_stream_id(is_unidirectional=True)
+        quic.send_stream_data(stream_id, segment, end_stream=True)
         return True
 
     def _transmit(self, now: float) -> None:
-        """Send what the congestion window and the pacer allow, also for the time that the sending itself takes.
+        """Send what the congestion window and the pacer allow.
 
-        With a single burst in each turn, a busy leader would send to all peers at the same low rate, and one that lags
-        could not catch up.
+        Sending a burst takes time, after which the pacer may allow another one. With a single burst in each turn, a
+        busy leader would send to all peers at the same low rate, and one that lags could not catch up.
         """
         for _ in range(_MAX_BURSTS):
             burst = self._quic.datagrams_to_send(now)
@@ -362,8 +400,15 @@ class Connection:
             now = self._clock.seconds()
 
     def _update_producer(self) -> None:
-        if self._open and self._producer is not None and self._long_stream is not None:
-            producing = self._quic.unacknowledged(self._long_stream) <= _MAX_UNACKNOWLEDGED
-            if producing != self._producing:
-                self._producing = producing
-                (self._producer.resumeProducing if producing else self._producer.pauseProducing)()
+        """Pause the producer while too much data is unacknowledged, and resume it afterwards."""
+        if not self._open or self._producer is None or self._long_stream is None:
+            return
+
+        has_room = self._quic.unacknowledged(self._long_stream) <= _MAX_UNACKNOWLEDGED
+        if has_room == self._producing:
+            return
+        self._producing = has_room
+        if has_room:
+            self._producer.resumeProducing()
+        else:
+            self._producer.pauseProducing()

@@ -20,11 +20,14 @@ Address = tuple[str, int]
 
 _TURN_SECONDS: Final = 0.005
 """How long a socket's datagrams may hold the event loop in one turn. The rest waits in the kernel, or is dropped."""
-_SHARE: Final = 0.1
+_SHARE_OF_PAUSE: Final = 0.1
 _LONGEST_TURN_SECONDS: Final = 0.045
-"""When a socket has used up its budget, the new one is this share of the time until its next datagram is read, up to
-this limit. It applies until a turn exceeds it, so a flood on a fast event loop gets the larger budget only once.
-With a fixed budget, a slow loop would read fewer datagrams than the peers send, and its connections would time out."""
+"""The budget adapts to the speed of the event loop. With a fixed one, a slow loop would read fewer datagrams than the
+peers send, and its connections would time out.
+
+When a socket has used up its budget, reading pauses. The new budget is ``_SHARE_OF_PAUSE`` of the time until the next
+datagram is read, but at least ``_TURN_SECONDS`` and at most ``_LONGEST_TURN_SECONDS``. It applies until a turn exceeds
+it, so a flood on a fast event loop gets a larger budget only once."""
 _BUFFER_BYTES: Final = 4 << 20
 """The size that is requested for the socket's buffers. The kernel may have a lower limit."""
 
@@ -61,7 +64,8 @@ class Port(DatagramProtocol):
         self._clock = clock
         self._budget = TimeBudget(clock, _TURN_SECONDS)
         self._paused_at: float | None = None
-        self._socket = reactor.listenUDP(address[1], self, interface=address[0])
+        interface, port = address
+        self._socket = reactor.listenUDP(port, self, interface=interface)
         self._throughput = self._socket.maxThroughput
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             with suppress(OSError):  # some systems refuse a size above their limit
@@ -69,26 +73,36 @@ class Port(DatagramProtocol):
 
     def datagramReceived(self, datagram: bytes, addr: Address) -> None:
         """Route a datagram."""
-        if self._paused_at is not None and self._socket.maxThroughput > 0:
-            seconds = _SHARE * (self._clock.seconds() - self._paused_at)
-            self._budget = TimeBudget(self._clock, min(max(seconds, _TURN_SECONDS), _LONGEST_TURN_SECONDS))
+        is_reading = self._socket.maxThroughput > 0
+        if is_reading and self._paused_at is not None:
+            self._adapt_budget(pause_seconds=self._clock.seconds() - self._paused_at)
             self._paused_at = None
-        if self._budget.over and self._socket.maxThroughput > 0:
-            # Twisted reads until it has this many bytes, which is forever if the datagrams are empty.
-            self._socket.maxThroughput = 0
-            self._paused_at = self._clock.seconds()
-            self._budget.later(self._read_again)
+        if self._budget.over and is_reading:
+            self._pause_reading()
+
         try:
             header = pull_quic_header(Buffer(data=datagram), host_cid_length=ID_BYTES)
         except ValueError:
             return
+
         connection = self.connections.get(header.destination_cid)
         if connection is None:
             self._unknown(header, datagram, addr)
         else:
             connection.datagram_received(datagram, addr)
 
-    def _read_again(self) -> None:
+    def _adapt_budget(self, pause_seconds: float) -> None:
+        seconds = max(_SHARE_OF_PAUSE * pause_seconds, _TURN_SECONDS)
+        self._budget = TimeBudget(self._clock, min(seconds, _LONGEST_TURN_SECONDS))
+
+    def _pause_reading(self) -> None:
+        """Read no more datagrams until a later turn of the event loop."""
+        # In each turn, Twisted reads until it has maxThroughput bytes, which is forever if the datagrams are empty.
+        self._socket.maxThroughput = 0
+        self._paused_at = self._clock.seconds()
+        self._budget.later(self._resume_reading)
+
+    def _resume_reading(self) -> None:
         self._socket.maxThroughput = self._throughput
 
     def send(self, datagram: bytes, address: Address) -> None:

@@ -36,11 +36,11 @@ if TYPE_CHECKING:
     from ...tls import PeerTls
 
 
-_RETRIES: Final = 1000
-_HANDSHAKES: Final = 64
-_HANDSHAKES_PER_HOST: Final = 16
+_MAX_RETRIES: Final = 1000
+_MAX_HANDSHAKES: Final = 64
+_MAX_HANDSHAKES_PER_HOST: Final = 16
 """Limits for one second. A Retry packet takes about 0.05 ms, and a handshake 2 ms and 80 KiB. There are also at most
-``_HANDSHAKES`` unfinished handshakes; a new one replaces the oldest."""
+``_MAX_HANDSHAKES`` unfinished handshakes; a new one replaces the oldest."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -83,6 +83,7 @@ class QuicListener:
         self._callers: dict[Connection, Envelope] = {}
         """The accepted connections."""
         self._second_ends = -math.inf
+        """When the two counters below are reset."""
         self._retries = 0
         self._handshakes: Counter[str] = Counter()
         self._closed = False
@@ -110,50 +111,61 @@ class QuicListener:
         is_initial = header.packet_type == QuicPacketType.INITIAL and header.version == VERSION
         if self._closed or not is_initial or len(datagram) < SMALLEST_MAX_DATAGRAM_SIZE:
             return
+
         now = self._clock.seconds()
         host = address[0]
         if now >= self._second_ends:
             self._second_ends = now + 1
             self._retries = 0
             self._handshakes.clear()
+
         if not header.token:
-            self._retry(header, address, now)
+            self._send_retry(header, address, now)
             return
         try:
-            original = self._tokens.validate_token(
+            original_id = self._tokens.validate_token(
                 address=address, destination_cid=header.destination_cid, token=header.token, now=now
             )
         except ValueError:
             return
-        if self._handshakes[host] >= _HANDSHAKES_PER_HOST or self._handshakes.total() >= _HANDSHAKES:
+
+        if self._handshakes[host] >= _MAX_HANDSHAKES_PER_HOST or self._handshakes.total() >= _MAX_HANDSHAKES:
             self._log_refusal(host, "too many handshakes are started")
             return
         self._handshakes[host] += 1
-        if len(self._unfinished) >= _HANDSHAKES:
-            next(iter(self._unfinished)).abort("too many handshakes are unfinished")
-        quic = Quic(self._tls, (original, header.destination_cid))
+        if len(self._unfinished) >= _MAX_HANDSHAKES:
+            oldest = next(iter(self._unfinished))
+            oldest.abort("too many handshakes are unfinished")
+
+        quic = Quic(self._tls, (original_id, header.destination_cid))
         connection = Connection(quic, self._port, self._clock, self._tls, greeted=self._greeted, ended=self._ended)
         self._unfinished[connection] = host
         connection.add_id(header.destination_cid)
         connection.datagram_received(datagram, address)
 
-    def _retry(self, header: QuicHeader, address: Address, now: float) -> None:
+    def _send_retry(self, header: QuicHeader, address: Address, now: float) -> None:
+        """Send a Retry packet. The client has to repeat its token, which shows that its address is not forged."""
         self._retries += 1
-        if self._retries > _RETRIES:
+        if self._retries > _MAX_RETRIES:
             self._log_refusal(address[0], "too many first datagrams arrive, possibly from forged addresses")
             return
-        original = header.destination_cid
-        ours = os.urandom(ID_BYTES)
+
+        original_id = header.destination_cid
+        retry_id = os.urandom(ID_BYTES)
         token = self._tokens.create_token(
-            address=address, original_destination_connection_id=original, retry_source_connection_id=ours, now=now
+            address=address,
+            original_destination_connection_id=original_id,
+            retry_source_connection_id=retry_id,
+            now=now,
         )
-        self._port.send(encode_quic_retry(VERSION, ours, header.source_cid, original, token), address)
+        packet = encode_quic_retry(VERSION, retry_id, header.source_cid, original_id, token)
+        self._port.send(packet, address)
 
     def _greeted(self, connection: Connection, greeting: bytes) -> None:
         """Open a stream if the node admits the caller that the greeting names."""
         try:
-            number, cluster, sender, target = greeting.split(b" ")
-            version = int(number)
+            digits, cluster, sender, target = greeting.split(b" ")
+            version = int(digits)
             if version not in SUPPORTED_VERSIONS:
                 raise ValueError(f"protocol version {version} is not supported")
             caller = replace(parse_identities(cluster, sender, target), sender_name=connection.certified)
@@ -162,10 +174,14 @@ class QuicListener:
         except (ValueError, ConsensusError) as error:
             connection.abort(str(error)[:200])
             return
+
         host = self._unfinished.pop(connection)
         self._callers[connection] = caller
-        ends = self._service, caller, version, self._limits, partial(self._failed, host)
-        connection.attach(ServerStream(*ends, self._clock, self._budget, host, self._traffic))
+        refuse = partial(self._failed, host)
+        stream = ServerStream(
+            self._service, caller, version, self._limits, refuse, self._clock, self._budget, host, self._traffic
+        )
+        connection.attach(stream)
 
     def _ended(self, connection: Connection, reason: str) -> None:
         self._callers.pop(connection, None)
