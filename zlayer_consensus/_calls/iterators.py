@@ -94,7 +94,8 @@ class _Guard:
 
 class _GuardedAsync(AsyncIterator[_T]):
     def __init__(self, generator: Any) -> None:
-        self._guard, self.aclose = _Guard(generator), generator.aclose
+        self._guard = _Guard(generator)
+        self.aclose = generator.aclose
 
     async def __anext__(self) -> _T:
         with self._guard as generator:
@@ -104,7 +105,8 @@ class _GuardedAsync(AsyncIterator[_T]):
 
 class _GuardedBlocking(Iterator[_T]):
     def __init__(self, generator: Any) -> None:
-        self._guard, self.close = _Guard(generator), generator.close
+        self._guard = _Guard(generator)
+        self.close = generator.close
 
     def __next__(self) -> _T:
         with self._guard as generator:

@@ -29,7 +29,8 @@ async def retry(
     :param silence: the timeout of the first attempt, if it is not the usual one.
     """
     end = clock.seconds() + timeout
-    limit, delays = silence or SILENCE_TIMEOUT, retry_delays()
+    limit = silence or SILENCE_TIMEOUT
+    delays = retry_delays()
     while True:
         started = clock.seconds()
         try:

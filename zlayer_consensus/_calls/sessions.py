@@ -93,7 +93,8 @@ class Sessions:
 
     async def _open(self, timeout: float) -> None:
         """Register a session, or wait for the write that does."""
-        now, (ended, until) = self._timing.seconds(), self._registration
+        now = self._timing.seconds()
+        (ended, until) = self._registration
         if not ended.is_set and now < until:
             await wait(self._timing, min(timeout, until - now), ended)
             return

@@ -45,7 +45,8 @@ class Event(Generic[_T]):
 
     def set(self, value: _T | None = None) -> None:
         """Wake all who wait, in order."""
-        self.value, self.is_set = value, True
+        self.value = value
+        self.is_set = True
         for each in list(self.waiters):
             each.wake()
 

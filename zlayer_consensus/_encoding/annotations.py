@@ -45,7 +45,8 @@ def hints_of_fields(kind: Any, names: Container[str]) -> dict[str, Any]:
 
     :raises NameError: if one is not defined.
     """
-    hints, variables = {}, variables_of(kind)
+    hints = {}
+    variables = variables_of(kind)
     for base in reversed((typing.get_origin(kind) or kind).__mro__):
         module = getattr(sys.modules.get(base.__module__), "__dict__", {})
         for name, hint in _resolved(base, base, module, names).items():

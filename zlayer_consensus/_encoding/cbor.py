@@ -19,7 +19,8 @@ FEW_ITEMS = 1 << 14
 """A limit for lists and arguments that peers send inside a message. Decoding this many takes about 10 ms."""
 MANY_ITEMS = 1 << 16
 """A limit for commands, their results, and configurations: enough for tens of thousands of removed members."""
-_INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
+_INT_MIN = -(1 << 63)
+_INT_MAX = (1 << 64) - 1
 
 
 class CborError(ValueError):
@@ -112,7 +113,8 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
 def _steps() -> Iterator[int]:
     """For each initial byte, yield the distance to the next item; 0 if a string length follows, -1 if invalid."""
     for first in range(256):
-        kind, info = first >> 5, first & 31
+        kind = first >> 5
+        info = first & 31
         is_string = kind in (2, 3)
         if info < 24:
             yield 1 + info if is_string else 1
@@ -134,7 +136,8 @@ def check_count(data: bytes, limit: int) -> None:
 
     :raises CborError: if there are more.
     """
-    at, size = 0, len(data)
+    at = 0
+    size = len(data)
     if size <= limit:
         return
     for _ in range(limit):

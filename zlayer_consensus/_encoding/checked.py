@@ -42,7 +42,8 @@ def convert(value: object, declared: Any, key: str = "") -> Any:
     :raises InvalidValue: for the first value that is wrong.
     """
     kind, notes = _split(declared)
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     if origin is not Literal and type(None) in arguments:
         return None if value is None else convert(value, arguments[0], key)
     if origin is tuple and isinstance(value, list | tuple):

@@ -18,9 +18,13 @@ class ResultCodec:
     """
 
     def __init__(self, command: str, own: TypedCodec, response: Codec) -> None:
-        self._command, self._own, self._response = command, own, response
-        self.shape, self.has_constructors = own.shape, own.has_constructors
-        self.find_incompatibility, self.from_json = own.find_incompatibility, own.from_json
+        self._command = command
+        self._own = own
+        self._response = response
+        self.shape = own.shape
+        self.has_constructors = own.has_constructors
+        self.find_incompatibility = own.find_incompatibility
+        self.from_json = own.from_json
 
     def encode(self, value: Any) -> bytes:
         """See :meth:`Codec.encode`. It does not warn, because a filter of warnings must not change a session."""

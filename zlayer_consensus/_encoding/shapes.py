@@ -63,7 +63,8 @@ class _Comparison:
         self._compared: set[tuple[int, int]] = set()
 
     def types(self, old: int, new: int, path: str) -> Iterator[Change]:
-        before, after = _members(self._old, old), _members(self._new, new)
+        before = _members(self._old, old)
+        after = _members(self._new, new)
         lost = before.keys() - after.keys()
         if lost and (len(before) == 1 or any(kind == "other" for kind, _ in lost)):
             yield self._other_type(old, new, path)
@@ -81,7 +82,8 @@ class _Comparison:
                 yield from self._nodes(before[member], after[member], path)
 
     def _other_type(self, old: int, new: int, path: str) -> Change:
-        before, after = type_text(self._old, old), type_text(self._new, new)
+        before = type_text(self._old, old)
+        after = type_text(self._new, new)
         return Change(f"{path} has changed its type from {before} to {after}", False)
 
     def _nodes(self, old: int, new: int, path: str) -> Iterator[Change]:
@@ -110,7 +112,8 @@ class _Comparison:
                 constant = after[name][1] is not None
                 yield Change(f"{field} is new" + ("" if constant else ", and has no constant default"), constant)
             else:
-                (old, old_default), (new, new_default) = before[name], after[name]
+                (old, old_default) = before[name]
+                (new, new_default) = after[name]
                 yield from self.types(old, new, field)
                 if old_default != new_default:
                     how = "has lost its constant default" if new_default is None else "has another constant default"

@@ -98,7 +98,8 @@ def _rules(kind: Any) -> tuple[tuple[str, Rule], ...]:
 
 
 def _find_rules(kind: Any) -> Iterator[tuple[str, Rule]]:
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
         yield from _rules(arguments[0])
         yield from (("", each) for each in arguments[1:] if isinstance(each, Rule))

@@ -67,7 +67,8 @@ def named_like(original: Callable[..., object], method: Any, returns: str = "") 
     """
     signature = inspect.signature(original)
     annotation = returns.format(signature.return_annotation) or signature.empty
-    method.__name__, method.__doc__ = original.__name__, original.__doc__
+    method.__name__ = original.__name__
+    method.__doc__ = original.__doc__
     method.__signature__ = signature.replace(return_annotation=annotation)
     return method  # type: ignore[no-any-return]
 

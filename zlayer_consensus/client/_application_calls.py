@@ -29,7 +29,8 @@ class ApplicationCalls:
     async def propose(self, command: Any, timeout: float | None) -> Any:
         """Have a command applied, at most once."""
         self._types.refuse_nested_proposal()
-        seconds, data = self._cluster.limit(timeout), self._types.client_command_codec.encode(command)
+        seconds = self._cluster.limit(timeout)
+        data = self._types.client_command_codec.encode(command)
         response = await self._with_own_refusals(self._calls.propose(data, seconds, unparsed))
         try:
             return self._types.response_codec(command).decode(response.body)
@@ -38,7 +39,8 @@ class ApplicationCalls:
 
     async def query(self, query: Query[_T, Any], stale: bool, timeout: float | None) -> _T:
         """Return the result of a query."""
-        seconds, data = self._cluster.limit(timeout), self._types.client_query_codec.encode(query)
+        seconds = self._cluster.limit(timeout)
+        data = self._types.client_query_codec.encode(query)
         response = await self._with_own_refusals(self._calls.query(data, seconds, stale, unparsed))
         return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
@@ -48,8 +50,11 @@ class ApplicationCalls:
         check_timeout(timeout, is_wait=True)
         if timeout == 0:
             return await true_at_once(self.query(query, stale=False, timeout=None))
-        now, known, result = self._live.driver.seconds, b"", None
-        data, end = self._types.client_query_codec.encode(query), now() + (timeout or math.inf)
+        now = self._live.driver.seconds
+        known = b""
+        result = None
+        data = self._types.client_query_codec.encode(query)
+        end = now() + (timeout or math.inf)
         try:
             while not result:
                 known, result = await self._decoded(query, self._live.next_result(data, known, end - now()))

@@ -34,8 +34,10 @@ class Caller:
     def __init__(self, driver: Driver, token: Callable[[], str], cluster: KnownCluster) -> None:
         self.driver = driver
         self.cluster = cluster
-        self.request_slots, self._call_slots = Slots(driver, _REQUESTS), Slots(driver, _CALLS)
-        self._short_lease_slots, self._long_lease_slots = Slots(driver, _KEEPALIVES), Slots(driver, _KEEPALIVES)
+        self.request_slots = Slots(driver, _REQUESTS)
+        self._call_slots = Slots(driver, _CALLS)
+        self._short_lease_slots = Slots(driver, _KEEPALIVES)
+        self._long_lease_slots = Slots(driver, _KEEPALIVES)
         self._token = token
         self._authorization()
 

@@ -129,7 +129,8 @@ class ClusterCalls:
         """Ask one member after another until one knows a leader; return its id."""
         self.check()
         check_timeout(timeout, is_wait=True)
-        driver, delays = self.connection.caller.driver, retry_delays()
+        driver = self.connection.caller.driver
+        delays = retry_delays()
         end = math.inf if timeout is None else driver.seconds() + timeout
         while True:
             seconds = min(self.timeout, end - driver.seconds()) if timeout else self.timeout

@@ -23,14 +23,16 @@ class JsonClient(ClusterClient):
 
     async def call(self, call: bytes, is_query: bool, stale: bool = False) -> Any:
         """Return the result of ``{"NAME": {"PARAMETER": ...}}``. A command is applied at most once."""
-        calls, timeout = Calls(self._cluster.connection, ANY_IN_JSON), self._cluster.limit(None)
+        calls = Calls(self._cluster.connection, ANY_IN_JSON)
+        timeout = self._cluster.limit(None)
         if is_query:
             return await calls.query(call, timeout, stale, _any_json)
         return await calls.propose(call, timeout, _any_json)
 
     async def watch(self, call: bytes) -> AsyncIterator[Any]:
         """Yield the result of such a query, and then each different one."""
-        members, known = self._cluster.connection, b""
+        members = self._cluster.connection
+        known = b""
         live = LiveQueries(members, Calls(members, ANY_IN_JSON))
         while True:
             known, data = await live.next_result(call, known, None)

@@ -75,7 +75,8 @@ class LiveQueries:
         """Keeps sets between two waits. Otherwise each result of a loop would leave one at the member for a while."""
         self._member = ""
         """Where new sets go; empty until it is chosen."""
-        self._stays_until, self._stay_seconds = -math.inf, _SHORTEST_STAY
+        self._stays_until = -math.inf
+        self._stay_seconds = _SHORTEST_STAY
         self._losses = 0
         self._warn_at = -math.inf
         self._nodes: dict[str, bytes] = {}
@@ -94,8 +95,10 @@ class LiveQueries:
 
         It goes on however long the cluster is unavailable. None is no time limit.
         """
-        driver, limit = self.driver, math.inf if timeout is None else timeout
-        end, cause = driver.seconds() + limit, None
+        driver = self.driver
+        limit = math.inf if timeout is None else timeout
+        end = driver.seconds() + limit
+        cause = None
         single = Wait(RANDOM_NUMBERS + randbits(62), query, known)
         while not driver.closed.is_set:
             try:
@@ -243,13 +246,16 @@ class _Set:
         self._start_over()
 
     def _start_over(self) -> None:
-        self._id, self._member, self._collected = b"", "", 0
+        self._id = b""
+        self._member = ""
+        self._collected = 0
         self._unsent = dict.fromkeys(self._waits)
         self._cancelled: list[int] = []
 
     async def wait(self, query: bytes, known: bytes, end: float) -> WaitReply | None:
         """Return the reply to a new wait, or None if there is none in time, or the set is given up."""
-        driver, number = self._client.driver, next(self._numbers)
+        driver = self._client.driver
+        number = next(self._numbers)
         own = self._waits[number] = _Waiting(Wait(number, query, known), end, Event())
         self._unsent[number] = None
         try:
@@ -289,14 +295,16 @@ class _Set:
         self._go_on()
 
     async def _change(self) -> None:
-        added, size = list[_Waiting](), 0
+        added = list[_Waiting]()
+        size = 0
         for number in list(islice(self._unsent, MAX_CHANGES)):
             size += len(self._waits[number].wait.query)
             if added and size > _REQUEST_BYTES:
                 break
             added.append(self._waits[number])
             del self._unsent[number]
-        cancelled, self._cancelled = self._cancelled[:MAX_CHANGES], self._cancelled[MAX_CHANGES:]
+        cancelled = self._cancelled[:MAX_CHANGES]
+        self._cancelled = self._cancelled[MAX_CHANGES:]
         end = math.inf
         if added and (not self._id or len(added) == len(self._waits)):
             # No other wait depends on the call. It ends first, so that its callers learn why it has failed.
@@ -327,7 +335,8 @@ class _Set:
                     self._end(number, error)
         finally:
             if changes.set_id == self._id and results.set_id:
-                self._id, self._member = results.set_id, results.member
+                self._id = results.set_id
+                self._member = results.member
                 self._collected += len(results.replies)
             elif changes.set_id == self._id:
                 self._start_over()

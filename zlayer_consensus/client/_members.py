@@ -104,7 +104,8 @@ class Members:
 
     async def choose(self, timeout: float) -> str:
         """Return a member for live queries: a random one that is ready, so that they do not gather at the leader."""
-        cluster, end = self._cluster, self._driver.seconds() + timeout
+        cluster = self._cluster
+        end = self._driver.seconds() + timeout
         if self._discover and not cluster.learned:
             await self.send(STATUS, timeout, Retry.ALWAYS, lambda _: None)
         limit = min(_CHOICE_SECONDS, (end - self._driver.seconds()) / 4)
@@ -185,7 +186,8 @@ class Members:
                     raise DeadlineExceeded(failure.operation, timeout)
                 raise failure
             tried.add(url)
-            silence, extended = attempts.silence, attempts.extended
+            silence = attempts.silence
+            extended = attempts.extended
             if retry is Retry.NEVER and not self._next_member(request.member, tried):
                 attempts.silence = timeout  # no later attempt needs the time
             try:
@@ -205,7 +207,8 @@ class Members:
                 # extended one could give all that is left to a member that hangs.
                 now = self._driver.seconds()
                 allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (now - started))
-                attempts.silence, attempts.extended = max(attempts.silence, 0.0 if extended else allowed), 0.0
+                attempts.silence = max(attempts.silence, 0.0 if extended else allowed)
+                attempts.extended = 0.0
             self._silent.pop(url, None)
             if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
@@ -259,7 +262,8 @@ class Members:
 
     async def _probe(self, url: str, silence: float, timeout: float) -> Response:
         """Request a member's status, or wait for the caller that does."""
-        key, limit = (url, silence), min(silence, timeout)
+        key = (url, silence)
+        limit = min(silence, timeout)
         end = self._driver.seconds() + limit
         while (other := self._probes.get(key)) is not None:
             await wait(self._driver, end - self._driver.seconds(), other)

@@ -70,8 +70,11 @@ def complete_settings(
         raise TypeError("addresses must be a list of addresses, not one string")
     if addresses is None:
         found = settings_from_environment()
-        addresses, discover = found.addresses, discover and found.discover
-        cluster_id, tls, token = cluster_id or found.cluster_id, tls or found.tls, token or found.token
+        addresses = found.addresses
+        discover = discover and found.discover
+        cluster_id = cluster_id or found.cluster_id
+        tls = tls or found.tls
+        token = token or found.token
     return Settings(tuple(addresses), tls, token if callable(token) else _Token(token), discover, cluster_id)
 
 
@@ -119,7 +122,8 @@ def find_settings(
         from .._config.credentials import caller_settings  # slow to import
 
         node = caller_settings(config)
-        addresses, tls = addresses or node.addresses, node.tls
+        addresses = addresses or node.addresses
+        tls = node.tls
         # A token takes precedence over a certificate, so the operator's token would override the user's own identity.
         if not has_identity:
             token_file = node.token_file or None
@@ -158,11 +162,13 @@ def _token(path: str | None) -> str:
     :param path: a file, a pipe or ``env:NAME`` with the token; None to read it from ``ZCONSENSUS_TOKEN``.
     """
     if path is None:
-        source, text = _TOKEN, os.environ.get(_TOKEN, "")
+        source = _TOKEN
+        text = os.environ.get(_TOKEN, "")
     elif names_variable(path):
         if (content := read_variable(path)) is None:  # without the name, which may be the token itself
             raise ValueError("the variable with the token is not set")
-        source, text = path, content.decode("latin-1")
+        source = path
+        text = content.decode("latin-1")
     else:
         try:
             with open(path, "rb") as file:

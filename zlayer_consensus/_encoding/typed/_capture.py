@@ -153,10 +153,13 @@ class Capture:
         """Capture values in runs, whose length adapts to the size of the values."""
         runs: list[_Column] = []
         self._runs.append(runs)
-        rest, ahead, length = iter(part.values), list[Any](), 16
+        rest = iter(part.values)
+        ahead = list[Any]()
+        length = 16
         while values := _read(part, ahead[:length] or islice(rest, length)):
             del ahead[:length]
-            walk, noted = Walk(MAX_CAPTURE_VALUES), len(self._originals)
+            walk = Walk(MAX_CAPTURE_VALUES)
+            noted = len(self._originals)
             try:
                 walk.add(len(values))
                 runs.append(self._at_once(part._replace(values=values), depth, walk))
@@ -164,7 +167,8 @@ class Capture:
             except TooLarge:
                 del self._originals[noted:]
                 if len(values) > 1:
-                    ahead[:0], length = values, 1
+                    ahead[:0] = values
+                    length = 1
                 else:
                     with inside(part.step):
                         runs.append((yield from self._large_value(part, values[0], depth)))
@@ -210,7 +214,8 @@ class Capture:
         return _Copies(lambda: (old if old is default else new for old, new in zip(values, column, strict=True)))
 
     def _of_several_types(self, part: _Part, values: _Values, depth: int, walk: Walk) -> _Column:
-        kinds, columns = tuple(map(type, values)), {}
+        kinds = tuple(map(type, values))
+        columns = {}
         for kind in dict.fromkeys(kinds):
             if kind not in _SCALARS:
                 some = tuple(compress(values, map(is_, kinds, repeat(kind))))
@@ -243,7 +248,8 @@ class Capture:
             if form.kind not in MAPPINGS:
                 is_set = form.kind in (set, frozenset)
                 return [part("" if is_set else "[...]", form.item, chain.from_iterable(values), is_hashed=is_set)]
-            keys, items = chain.from_iterable(values), chain.from_iterable(map(dict.values, values))
+            keys = chain.from_iterable(values)
+            items = chain.from_iterable(map(dict.values, values))
             return [part("", form.key, keys, is_hashed=True), part("[...]", form.item, items)]
         if isinstance(form, FixedTuple):
             walk.add(len(form.items) * len(values))

@@ -112,7 +112,8 @@ def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) 
 
     :param instance_of: returns what stands for a class with fields, or for one like ``AwareDatetime``.
     """
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin is Annotated:
         notes = [each for note in arguments[1:] for each in (note.metadata if is_field_info(note) else [note])]
         found += (constraints := list(filter(_is_constraint, notes)))

@@ -44,7 +44,8 @@ def _normal(form: Form, value: Any) -> Any:
 
 
 def _normal_fields(form: Record, value: Any) -> dict[str, Any]:
-    kind, found = form.kind, {}
+    kind = form.kind
+    found = {}
     ignored = {each.name for each in attrs.fields(kind) if not each.eq} if attrs.has(kind) else set[str]()
     if dataclasses.is_dataclass(kind):
         ignored = {each.name for each in dataclasses.fields(kind) if not each.compare}

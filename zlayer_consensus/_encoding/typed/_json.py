@@ -117,9 +117,11 @@ def _path(form: Form, location: Sequence[Any]) -> str:
         form = form.other if isinstance(form, Optional) else form
         if isinstance(form, Record) and form.is_model:
             name = next((each for each in form.fields if input_name(form.kind, each) == step), step)
-            path, form = f"{path}.{name}", form.fields[name].form if name in form.fields else ANY
+            path = f"{path}.{name}"
+            form = form.fields[name].form if name in form.fields else ANY
         else:
-            path, form = f"{path}[{shown(step)}]", form.item if isinstance(form, Container) else ANY
+            path = f"{path}[{shown(step)}]"
+            form = form.item if isinstance(form, Container) else ANY
     return path
 
 

@@ -47,10 +47,13 @@ from .compare import compare
 
 MAX_STEP_VALUES = 4000
 """The most values that are converted in one step; see :attr:`~.Walk.size`. Runs aim at a quarter of this."""
-_OPEN, _RUN, _CLOSE = b"(", b"*", b")"
+_OPEN = b"("
+_RUN = b"*"
+_CLOSE = b")"
 _HEAD = struct.Struct("<cQ")
 """A record's kind, and the length of its body."""
-_ARRAY, _MAP = 0x80, 0xA0
+_ARRAY = 0x80
+_MAP = 0xA0
 _PLAIN: dict[type, Form] = {kind: Container(kind, ANY) for kind in CONTAINERS}
 _LARGE = object()
 """A placeholder for the wire form of a value that has to be divided."""
@@ -187,9 +190,12 @@ class Writer:
         shell: Any
         if isinstance(form, Record):
             fields = yield from self._fields_to_write(form, value, depth)
-            shell, count, items = {}, 2 * len(fields), self._fields(form, value, depth, fields)
+            shell = {}
+            count = 2 * len(fields)
+            items = self._fields(form, value, depth, fields)
         else:
-            shell, count = _shell(value), len(value) * (2 if kind_of(value) in MAPPINGS else 1)
+            shell = _shell(value)
+            count = len(value) * (2 if kind_of(value) in MAPPINGS else 1)
             items = self._fixed(form, value, depth) if isinstance(form, FixedTuple) else self._items(form, value, depth)
         if tag is not None:
             shell = {tag: shell}
@@ -224,11 +230,13 @@ class Writer:
 
     def _items(self, form: Container, value: Any, depth: int) -> Iterator[Step]:
         """Encode the items of a container in runs, whose length adapts to the size of the items."""
-        is_mapping, is_set = form.kind in MAPPINGS, form.kind in (set, frozenset)
+        is_mapping = form.kind in MAPPINGS
+        is_set = form.kind in (set, frozenset)
         rest = iter(value.items() if is_mapping else value)
         ahead: list[Any] = []
         sorted_runs: list[list[bytes]] = []
-        position, length = 0, 1
+        position = 0
+        length = 1
         while ahead := ahead + list(islice(rest, max(0, length - len(ahead)))):
             batch = ahead[:length]
             walk = Walk(inf if is_set and len(batch) == 1 else MAX_STEP_VALUES, exact=True)
@@ -254,7 +262,8 @@ class Writer:
     ) -> Generator[Step, None, list[Any]]:
         """Return the wire form of some items of a container, the first of which is at ``position``."""
         walk.add(len(batch))
-        key, item = form.key, form.item
+        key = form.key
+        item = form.item
         if form.kind in MAPPINGS:
             wires = wrap_pairs(batch, depth, walk, key.write, item.write)
             yield from self._check(walk, lambda: (dict(batch), unwrap_pairs(wires, key.read, item.read)))
@@ -288,7 +297,8 @@ def _merged(sorted_runs: list[list[bytes]]) -> Iterator[Step]:
         size += len(member)
         if size >= MAX_STEP_VALUES:
             yield _run_of_encoded(members)
-            members, size = [], 0
+            members = []
+            size = 0
     if members:
         yield _run_of_encoded(members)
 
@@ -356,7 +366,8 @@ class Loader:
         form, slot, step = innermost.next_item(*key)
         with inside(step):
             self._open.append(_opened(form, shell))
-        self._open[-1].slot, self._open[-1].step = slot, step
+        self._open[-1].slot = slot
+        self._open[-1].step = step
 
     def finish(self) -> Any:
         """Return the value."""
@@ -401,7 +412,8 @@ class _Open:
 
     def next_item(self, *key: Any) -> tuple[Form, Any, str]:
         """Return form, slot and step of the next item; ``key`` is the wire form of its key or name, if it has one."""
-        form, position = self._form, len(self.items)
+        form = self._form
+        position = len(self.items)
         if isinstance(self.items, dict):
             [wire] = key
             if isinstance(form, Record):

@@ -116,7 +116,8 @@ class StateReader:
 
     def feed(self, chunk: bytes) -> None:
         """Decode the next bytes of the snapshot."""
-        start, self._expected = self._expected[: len(chunk)], self._expected[len(chunk) :]
+        start = self._expected[: len(chunk)]
+        self._expected = self._expected[len(chunk) :]
         if not chunk.startswith(start):
             raise ConversionError("state", "snapshot of a state", "it was written by another kind of state machine")
         with _converting(self._name):

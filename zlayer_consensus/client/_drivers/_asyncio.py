@@ -37,7 +37,8 @@ class _Waiter:
         self.timer: asyncio.TimerHandle | None = None
 
     async def wait(self, seconds: float) -> None:
-        loop, long_waits = self._loop, None
+        loop = self._loop
+        long_waits = None
         if seconds <= _LONG_SECONDS:
             self.timer = loop.call_later(seconds, self.resume)
         elif seconds != math.inf:
@@ -92,7 +93,8 @@ class AsyncioDriver(SocketDriver):
 
     async def poll(self, connections: Sequence[Connection], write: bool, seconds: float) -> None:
         """See :meth:`SocketDriver.poll`."""
-        loop, waiter = asyncio.get_running_loop(), _Waiter()
+        loop = asyncio.get_running_loop()
+        waiter = _Waiter()
         descriptors = [each.fileno() for each in connections]
         try:
             for each in descriptors:

@@ -40,7 +40,8 @@ class EndSignal:
     def happen(self, error: ConsensusError | None = None) -> None:
         """Call the subscribers in order, unless the end has happened already."""
         if not self.has_happened:
-            self.has_happened, self.error = True, error
+            self.has_happened = True
+            self.error = error
             for key in list(self._callbacks):
                 if (callback := self._callbacks.pop(key, None)) is not None:
                     callback()

@@ -247,7 +247,8 @@ class SocketDriver(ABC):
                     response = parser.feed(data)
             if parser.keeps_alive(response) and not connection.unsent:
                 self._in_use.discard(connection)
-                reusable, connection = connection, None
+                reusable = connection
+                connection = None
                 self._keep(exchange.url, reusable)
             return response
         except (_Failed, OSError) as error:
