@@ -25,7 +25,8 @@ def size_of(value: object, limit: float, measure: Callable[[Any], int] = _memory
     :param limit: once the size is above this, it is returned.
     :param measure: returns the size of an object without its parts; by default its bytes in memory.
     """
-    size, path = 0, {0: iter([value])}  # by id, since a value may contain itself
+    size = 0
+    path = {0: iter([value])}  # by id, since a value may contain itself
     while path:
         for each in next(reversed(path.values())):
             if (size := size + measure(each)) > limit:

@@ -42,7 +42,9 @@ class OrderedMap(Generic[V]):
     def copy(self) -> OrderedMap[V]:
         """Return a map that can be changed independently. The two share each leaf until one of them changes it."""
         made = OrderedMap[V]()
-        made._bounds, made._leaves, made._count = self._bounds.copy(), self._leaves.copy(), self._count
+        made._bounds = self._bounds.copy()
+        made._leaves = self._leaves.copy()
+        made._count = self._count
         self._shared = set(map(id, self._leaves))
         made._shared = self._shared.copy()
         return made
@@ -118,7 +120,8 @@ class OrderedMap(Generic[V]):
         """Return the number of keys in [start, end). Only the keys of the first and the last leaf are examined."""
         if end is not None and end <= start:
             return 0
-        first, last = self._position(start), len(self._leaves) - 1 if end is None else self._position(end)
+        first = self._position(start)
+        last = len(self._leaves) - 1 if end is None else self._position(end)
         before = sum(key < start for key in self._leaves[first])
         within = len(self._leaves[last]) if end is None else sum(key < end for key in self._leaves[last])
         return sum(map(len, self._leaves[first:last])) - before + within
