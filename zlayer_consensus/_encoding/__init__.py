@@ -2,9 +2,9 @@
 
 - ``cbor``, ``json``: the two formats, read strictly.
 - ``plain``, ``typed``: an application's values, without and with declared types.
-- ``annotations``, ``models``, ``times``: what those need for annotations, for pydantic, and for times.
+- ``annotations``, ``models``, ``times``: support for annotations, for pydantic, and for times.
 - ``raft_types``, ``shapes``: an application's types, and their descriptions as data.
 - ``results``, ``refusals``: the results and the errors of its commands.
 - ``calls``, ``method_calls``, ``live_queries``: the messages of clients.
-- ``validation``, ``checked``: checks of what programs have written, and of what people have.
+- ``validation``, ``checked``: the validation of data that programs have written, and of input from people.
 """

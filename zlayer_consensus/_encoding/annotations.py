@@ -23,10 +23,11 @@ def annotations_of(annotated: Any) -> dict[str, Any]:
 
         annotate = getattr(annotated, "__annotate__", None)
         if isinstance(annotate, FunctionType) and "__classdict__" in annotate.__code__.co_freevars:
-            # They are evaluated in the finished class, where a method may have the name of a type.
+            # Deferred annotations are evaluated in the namespace of the finished class, where a method may have the
+            # name of a type. So evaluate them with a namespace that lacks such methods.
             cells = list(annotate.__closure__ or ())
-            at = annotate.__code__.co_freevars.index("__classdict__")
-            cells[at] = CellType(_visible(cells[at].cell_contents, annotate.__globals__))
+            position = annotate.__code__.co_freevars.index("__classdict__")
+            cells[position] = CellType(_visible(cells[position].cell_contents, annotate.__globals__))
             scoped = FunctionType(annotate.__code__, annotate.__globals__, closure=tuple(cells))
             return call_annotate_function(scoped, Format.FORWARDREF)
     return get_annotations(annotated, format=Format.FORWARDREF)
@@ -58,10 +59,14 @@ def _resolved(annotated: Any, owner: type, module: dict[str, Any], names: Contai
     wanted = {name: each for name, each in annotations_of(annotated).items() if name in names}
     if not wanted:
         return {}
+
     scope = _visible(vars(owner), module)
     if not _is_global(owner.__name__, module):  # a class in a function can refer to itself, too
         scope.setdefault(owner.__name__, owner)
-    scope |= {each.__name__: each for it in (owner, annotated) for each in getattr(it, "__type_params__", ())}
+    for generic in (owner, annotated):
+        for parameter in getattr(generic, "__type_params__", ()):
+            scope[parameter.__name__] = parameter
+
     # get_type_hints evaluates all annotations of an object, and others may need names that only type checkers import.
     holder = type(owner.__name__, (), {"__annotations__": wanted})
     return typing.get_type_hints(holder, module, scope, include_extras=True)
@@ -81,15 +86,22 @@ def _is_global(name: str, module: Mapping[str, Any]) -> bool:
 
 
 def variables_of(kind: Any) -> dict[type, Variables]:
-    """Return the type variables of a class or of a ``Class[X]``, and of each base. Several may use the same one."""
+    """Return what the type variables stand for in a class or a ``Class[X]``, and in each of its bases.
+
+    The result has an entry for each class, because several of them may use the same variable with different meanings.
+    """
     origin = typing.get_origin(kind) or kind
     own = dict(zip(getattr(origin, "__parameters__", ()), typing.get_args(kind), strict=False))
-    written = {typing.get_origin(each): each for each in vars(origin).get("__orig_bases__", ())}
+    subscripted_bases = {typing.get_origin(each): each for each in vars(origin).get("__orig_bases__", ())}
+
     found = {origin: own}
     for base in origin.__bases__:
-        is_generic = base in written and base not in (typing.Generic, typing.Protocol)
-        for each, variables in variables_of(bound(written[base], own) if is_generic else base).items():
-            found[each] = found.get(each) or variables
+        if base in subscripted_bases and base not in (typing.Generic, typing.Protocol):
+            inherited = variables_of(bound(subscripted_bases[base], own))
+        else:
+            inherited = variables_of(base)
+        for ancestor, variables in inherited.items():
+            found[ancestor] = found.get(ancestor) or variables
     return found
 
 
@@ -97,5 +109,9 @@ def bound(hint: Any, variables: Variables) -> Any:
     """Return an annotation with its type variables replaced; by ``Any`` if they are not given."""
     if isinstance(hint, typing.TypeVar):
         return variables.get(hint, Any)
-    parameters = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
-    return hint[tuple(variables.get(each, Any) for each in parameters)] if parameters else hint
+    if not typing.get_origin(hint):
+        return hint
+    parameters = getattr(hint, "__parameters__", ())
+    if not parameters:
+        return hint
+    return hint[tuple(variables.get(each, Any) for each in parameters)]

@@ -15,11 +15,11 @@ from .validation import validate
 
 CONTENT_TYPE: Final = "application/cbor"
 ANY_IN_JSON: Final = "*+json"
-"""In place of an application's name: whichever the cluster runs, with calls and results in JSON."""
+"""Sent in place of an application's name. It matches any application, and makes calls and results JSON."""
 WAIT_HEADER: Final = "X-ZLayer-Wait-Ms"
 """How long the queries of a request may wait before they start. The rest of their timeouts is for their work."""
 NODE_HEADER: Final = b"x-zlayer-node"
-"""In a response that is not streamed: the id of the member. From it, a client learns that it is behind a balancer."""
+"""Has the id of the member, unless the response is streamed. From it, a client learns that it is behind a balancer."""
 RELEASE_HEADER: Final = "X-ZLayer-Release"
 """Which releases may serve a call for live queries: ``leading`` or ``any``."""
 OTHER_RELEASE: Final = "other_release"
@@ -31,14 +31,17 @@ If it were refused, such a client would send its calls again without those names
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 MAX_RESPONSE_BYTES: Final = 64 << 20
-"""The most that a client takes as one unit: a frame, a message of a watch, or the body of another response. The
-largest of the store is an event with two values of 16 MiB, in base64."""
+"""The maximum size of what a client reads as one unit: a frame, a message of a watch, or the body of another response.
+The largest unit that the store sends is an event with two values of 16 MiB, in base64."""
 MAX_REPLY_BYTES: Final = MAX_RESPONSE_BYTES - (1 << 20)
 """The most data in the replies of one frame, and so the largest result that a node sends."""
-RESULT, PART = 200, 206
-"""The statuses of a result, and of a part that comes before a result. Errors have their HTTP status."""
+RESULT: Final = 200
+"""The status of a reply with a result. A reply with an error has that error's HTTP status."""
+PART: Final = 206
+"""The status of a reply with a part of a large result, which comes before the result itself."""
 WAIT_SECONDS: Final = 5.0
-"""How long a node holds a wait. Each repetition shows that the node is alive, and still has a leader."""
+"""How long a node holds a call that waits for a live query. The client then repeats the call, and so learns that the
+node is alive, and still has a leader."""
 
 _LENGTH: Final = struct.Struct(">I")
 _ERRORS: Final = PlainCodec("error", max_items=cbor.MANY_ITEMS)
@@ -120,10 +123,13 @@ def take_frames(buffer: bytearray) -> list[Reply]:
     """
     replies: list[Reply] = []
     while len(buffer) >= _LENGTH.size:
-        if (length := _LENGTH.unpack_from(buffer)[0]) > MAX_RESPONSE_BYTES:
+        length = _LENGTH.unpack_from(buffer)[0]
+        if length > MAX_RESPONSE_BYTES:
             raise ValueError(f"a frame has {length} bytes")
-        if len(buffer) < (end := _LENGTH.size + length):
+        end = _LENGTH.size + length
+        if len(buffer) < end:
             break
+
         plain = cbor.loads(bytes(buffer[_LENGTH.size : end]), max_items=cbor.MANY_ITEMS, schema=True)
         replies += validate({"replies": plain}, _Frame).replies
         del buffer[:end]

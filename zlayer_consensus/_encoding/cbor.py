@@ -47,7 +47,7 @@ def dumps(value: object, *, canonical: bool = True) -> bytes:
 
 
 class _LimitedFile:
-    """As much of a file as the encoder needs."""
+    """A file in memory that refuses to grow beyond a limit. It has only the methods that the encoder calls."""
 
     def __init__(self, max_bytes: float) -> None:
         self._max_bytes = max_bytes
@@ -64,7 +64,9 @@ class _LimitedFile:
 
 
 def dumps_within(value: object, max_bytes: float) -> bytes:
-    """Encode plain values with their keys in order. One that is repeated takes far more bytes than it takes memory.
+    """Encode plain values up to a limit of size. The keys of maps keep their order.
+
+    A value that refers to one object many times takes far more bytes when it is encoded than it takes in memory.
 
     :raises CborError: as soon as there are more than ``max_bytes``.
     """
@@ -85,8 +87,11 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
     """
     if max_items is not None and len(data) > max_items:
         check_count(data, max_items)
-    if data and len(data) == _SCALAR_BYTES.get(data[0]):  # setting up the strict decoder would take most of the time
+
+    # For a single small scalar, setting up the strict decoder would take most of the time.
+    if data and len(data) == _SCALAR_BYTES.get(data[0]):
         return cbor2.loads(bytes(data))
+
     try:
         # Only the stream decoder reports where an item ends, and it is three times slower. Instead, decode a list of
         # the item and a random sentinel: if the data has trailing bytes, the second item is not the sentinel.
@@ -103,6 +108,7 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
         raise
     except Exception as error:  # the decoder's own errors, and errors from a hook
         raise CborError(f"not valid CBOR: {type(error).__name__}") from error
+
     if end != _SECRET:
         raise CborError("bytes follow the CBOR item")
     if not schema:
@@ -113,13 +119,14 @@ def loads(data: bytes, *, max_depth: int = MAX_DEPTH, max_items: int | None = No
 def _steps() -> Iterator[int]:
     """For each initial byte, yield the distance to the next item; 0 if a string length follows, -1 if invalid."""
     for first in range(256):
-        kind = first >> 5
+        major_type = first >> 5
         info = first & 31
-        is_string = kind in (2, 3)
-        if info < 24:
-            yield 1 + info if is_string else 1
-        elif info < 28:
-            yield 0 if is_string else 1 + (1 << (info - 24))
+        is_string = major_type in (2, 3)
+        if info < 24:  # this is the number or the length itself
+            yield (1 + info) if is_string else 1
+        elif info < 28:  # the number or the length follows, in 1, 2, 4 or 8 bytes
+            argument_bytes = 1 << (info - 24)
+            yield 0 if is_string else (1 + argument_bytes)
         else:
             yield -1
 
@@ -136,23 +143,24 @@ def check_count(data: bytes, limit: int) -> None:
 
     :raises CborError: if there are more.
     """
-    at = 0
     size = len(data)
     if size <= limit:
         return
+
+    offset = 0
     for _ in range(limit):
-        if at >= size:
+        if offset >= size:
             return
-        step = _STEPS[data[at]]
+        step = _STEPS[data[offset]]
         if step > 0:
-            at += step
-        elif step == 0:
-            start = at + 1
-            at = start + (1 << (data[at] & 3))
-            at += int.from_bytes(data[start:at], "big")
+            offset += step
+        elif step == 0:  # a string, whose length follows in 1, 2, 4 or 8 bytes
+            length_start = offset + 1
+            length_end = length_start + (1 << (data[offset] & 3))
+            offset = length_end + int.from_bytes(data[length_start:length_end], "big")
         else:
             return  # the decoder refuses it, and gets no further
-    if at < size:
+    if offset < size:
         raise CborError(f"there are more than {limit} items")
 
 

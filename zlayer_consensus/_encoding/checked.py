@@ -46,6 +46,7 @@ def convert(value: object, declared: Any, key: str = "") -> Any:
     arguments = get_args(kind)
     if origin is not Literal and type(None) in arguments:
         return None if value is None else convert(value, arguments[0], key)
+
     if origin is tuple and isinstance(value, list | tuple):
         result: Any = tuple(convert(each, arguments[0], f"{key}[{at}]") for at, each in enumerate(value, 1))
     elif origin is dict or (isinstance(origin, type) and issubclass(origin, Struct)):
@@ -55,9 +56,13 @@ def convert(value: object, declared: Any, key: str = "") -> Any:
             result = msgspec.convert(value, tuple if origin is tuple else declared)
         except (msgspec.ValidationError, UnicodeError):
             raise InvalidValue(key, value, f"must be {_describe(declared)}") from None
-    for check in notes:
-        if callable(check) and (rule := check(result)) is not None:
-            raise InvalidValue(key, value, rule)
+
+    for note in notes:
+        if not callable(note):
+            continue
+        broken_rule = note(result)
+        if broken_rule is not None:
+            raise InvalidValue(key, value, broken_rule)
     return result
 
 
@@ -70,7 +75,10 @@ def refuse_unknown(names: Iterable[str], known: Collection[str], key: str = "") 
         if name not in known:
             public = [each for each in known if not each.startswith("_")]
             close = difflib.get_close_matches(str(name)[:80], public, 1)
-            hint = f'did you mean "{close[0]}"?' if close else "known are " + (", ".join(public) or "none")
+            if close:
+                hint = f'did you mean "{close[0]}"?'
+            else:
+                hint = "known are " + (", ".join(public) or "none")
             raise InvalidValue(_join(key, name), UNSET, f"unknown key; {hint}")
 
 
@@ -78,11 +86,13 @@ def _convert_table(table: object, declared: Any, key: str) -> Any:
     kind = _split(declared)[0]
     if not isinstance(table, Mapping):
         raise InvalidValue(key, UNSET, f"must be {_describe(declared)}")
+
     if get_origin(kind) is dict:
-        names, values = get_args(kind)
+        name_type, value_type = get_args(kind)
         for name in table:
-            convert(name, names, _join(key, name))
-        return {name: convert(each, values, _join(key, name)) for name, each in table.items()}
+            convert(name, name_type, _join(key, name))
+        return {name: convert(each, value_type, _join(key, name)) for name, each in table.items()}
+
     fields = {field.encode_name: field for field in msgspec.structs.fields(kind)}
     refuse_unknown(table, fields, key)
     found = {}
@@ -98,7 +108,9 @@ def _describe(declared: Any) -> str:
     """Return what a value of a type must be, in words."""
     kind, notes = _split(declared)
     origin = get_origin(kind) or kind
-    meta = next((note for note in reversed(notes) if isinstance(note, Meta)), Meta())
+    constraints = [note for note in notes if isinstance(note, Meta)]
+    meta = constraints[-1] if constraints else Meta()
+
     if meta.description:
         return meta.description
     if origin is Literal:

@@ -12,7 +12,8 @@ from .validation import validate
 MAX_CHANGES: Final = 500
 """The most waits that one call adds, and the most that it cancels."""
 RANDOM_NUMBERS: Final = 1 << 62
-"""From here on, the number of a wait is random. A repetition of the call that has made its set then finds that set."""
+"""The numbers of waits from this one on are chosen at random. So if the call that has created a set of waits is
+repeated, the member can find that set by the number."""
 
 _Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 _Short = Annotated[bytes, Meta(max_length=16)]
@@ -38,7 +39,8 @@ class WaitReply(NamedTuple):
 class Changes(NamedTuple):
     """A call for a set of waits.
 
-    :param set_id: empty for a new set. If this call collects replies, that ends with its first, or a short poll.
+    :param set_id: empty to create a set. If the same call also collects replies, the new set ends with its first reply,
+        or after a short poll.
     :param collected: how many replies the client has got from the set; None to collect none.
     """
 
@@ -50,7 +52,8 @@ class Changes(NamedTuple):
 
 def encode_changes(changes: Changes) -> bytes:
     """Return the data of a call."""
-    return cbor.dumps([*changes[:2], list(map(list, changes.added)), changes.cancelled], canonical=False)
+    added = list(map(list, changes.added))
+    return cbor.dumps([changes.set_id, changes.collected, added, changes.cancelled], canonical=False)
 
 
 def decode_changes(data: bytes) -> Changes:

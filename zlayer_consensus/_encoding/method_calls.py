@@ -10,15 +10,17 @@ from .plain import CBOR_DEPTH, Problem, dumps, unwrap
 OWN_PREFIX: Final = "_zconsensus_"
 """Begins the names of the commands and queries that every class has for the toolkit's own use."""
 UNSET: Final = b"unset"
-"""In a model in a call, the key for the names of the fields that the caller has not set, separated by spaces."""
+"""An extra key of a pydantic model in a call. Its value names the fields that the caller has not set, separated by
+spaces."""
 ENCODED_UNSET: Final = dumps(UNSET)
 """Data that lacks these bytes has no such key."""
 ALL_SET: Final = " "
-"""The value for that key, which is then the first one, in a model that has no defaults and all its fields set.
+"""The value of :data:`UNSET` in a model that has no defaults and all its fields set. The key then comes first.
 
 Version 0.5 has left the key out there, and sessions still record a call in that form; see :func:`identity_of`."""
 ENCODED_ALL_SET: Final = ENCODED_UNSET + dumps(ALL_SET)
 _ONE_LESS: Final = bytes([255, *range(255)])
+"""A table for ``bytes.translate`` that subtracts one from a byte."""
 _NAME_LENGTH_BYTES: Final = {0x78: 1, 0x79: 2}
 """In CBOR, the length of a longer text follows its first byte."""
 _SHOWN_BYTES: Final = 1024
@@ -40,11 +42,14 @@ def without_types(data: bytes) -> Any:
 def identity_of(call: bytes) -> bytes:
     """Return bytes that are the same for a call, whether version 0.5 or a later one has encoded it.
 
-    They are those of version 0.5, unless an argument contains :data:`ENCODED_ALL_SET`, so they must not be decoded.
-    Every member needs them for every call, and decoding would block its event loop.
+    The result is the encoding of version 0.5, unless an argument happens to contain :data:`ENCODED_ALL_SET`, so it must
+    not be decoded. This works on the bytes, because every member does it for every call, and decoding would block the
+    event loop.
     """
-    # Each of these pairs follows the head of its map, which counts it. From 24 pairs on, a head has two bytes.
-    *parts, last = call.replace(b"\xb8\x18" + ENCODED_ALL_SET, b"\xb8" + ENCODED_ALL_SET).split(ENCODED_ALL_SET)
+    # Remove each such pair of a key and a value, and subtract one from the count in the head of its map, which is the
+    # byte before it. From 24 pairs on, a head has two bytes, so a map with exactly 24 first loses one of these.
+    shortened = call.replace(b"\xb8\x18" + ENCODED_ALL_SET, b"\xb8" + ENCODED_ALL_SET)
+    *parts, last = shortened.split(ENCODED_ALL_SET)
     return b"".join([each[:-1] + each[-1:].translate(_ONE_LESS) for each in parts]) + last
 
 
@@ -56,15 +61,18 @@ def without_unset(call: bytes, is_returned: bool = False) -> bytes:
     if ENCODED_UNSET not in call:
         return call
     try:
-        found = [wire := cbor.loads(call, max_depth=CBOR_DEPTH, max_items=cbor.MANY_ITEMS)]
+        wire = cbor.loads(call, max_depth=CBOR_DEPTH, max_items=cbor.MANY_ITEMS)
     except cbor.CborError:  # whoever decodes it reports that
         return call
+
+    found = [wire]
     for each in found:  # the list grows during the loop
         if type(each) is dict:
             each.pop(UNSET, None)
             found += each.values()
         elif type(each) is list:
             found += each
+
     match wire:
         case {"_zconsensus_end_task": dict({"returned": bytes(returned)}) as arguments} if not is_returned:
             arguments["returned"] = without_unset(returned, is_returned=True)
@@ -76,13 +84,20 @@ def call_text(call: bytes) -> str:
     if len(call) > _SHOWN_BYTES:
         return f"{method_in(call)}(<{len(call):,} bytes>)"
     [(name, arguments)] = without_types(call).items()
-    return f"{name}({', '.join(f'{key}={value!r}' for key, value in arguments.items())})"
+    listed = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
+    return f"{name}({listed})"
 
 
 def method_in(call: bytes) -> str:
     """Return the name of the method in an encoded call, without decoding its arguments; empty if it has none."""
+    # A call is a map with one pair (0xA1), whose key is a text (0x61 to 0x79).
     if len(call) < 2 or call[0] != 0xA1 or not 0x60 < call[1] <= 0x79:
         return ""
-    start = 2 + _NAME_LENGTH_BYTES.get(call[1], 0)
-    length = int.from_bytes(call[2:start]) if start > 2 else call[1] - 0x60
+
+    if call[1] in _NAME_LENGTH_BYTES:
+        start = 2 + _NAME_LENGTH_BYTES[call[1]]
+        length = int.from_bytes(call[2:start])
+    else:
+        start = 2
+        length = call[1] - 0x60
     return call[start : start + length].decode(errors="replace")

@@ -1,4 +1,8 @@
-"""The models of pydantic. It is no dependency, and is imported only for a parameter that has a constraint."""
+"""Support for the models of pydantic.
+
+pydantic is not a dependency. This module imports it only to enforce the constraint of a parameter, and otherwise looks
+for it among the modules that the application has loaded.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,8 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
     """
     if kind.model_config.get("table"):
         raise TypeError("a SQLModel with table=True belongs to a session of SQLAlchemy; use one without table=True")
-    if private := ", ".join(kind.__private_attributes__):
+    private = ", ".join(kind.__private_attributes__)
+    if private:
         raise TypeError(f"its private attribute {private} would not be saved; make it a field, or a property")
     if kind.model_config.get("extra") == "allow":
         raise TypeError('with extra="allow", it has attributes that would not be saved; declare a dict for them')
@@ -55,7 +60,9 @@ def fields_of_model(kind: Any) -> dict[str, Any]:
         raise TypeError("with use_enum_values, its fields do not have their declared types; remove that setting")
     if kind.__pydantic_root_model__:
         raise TypeError("it is a RootModel; use the type of its root instead")
-    # For annotations that name a later class. pydantic 2.11 takes a subclass that inherits one for complete.
+
+    # Resolve the annotations that name a class that was defined after the model. That has to be forced, because
+    # pydantic 2.11 regards a subclass that inherits such an annotation as complete.
     kind.model_rebuild(force=not kind.__pydantic_fields_complete__)
     return dict(kind.model_fields)
 
@@ -72,7 +79,7 @@ def constructor_of(kind: Any) -> Callable[..., Any]:
     It works like unpickling. ``model_construct`` would call ``model_post_init``, and take a name for another's alias.
     """
     set_state = _base_model().__setstate__
-    defaults = {name: _usual_value(field) for name, field in fields_of_model(kind).items()}
+    defaults = {name: _constant_default(field) for name, field in fields_of_model(kind).items()}
 
     def construct(**fields: Any) -> Any:
         made = object.__new__(kind)
@@ -85,10 +92,12 @@ def constructor_of(kind: Any) -> Callable[..., Any]:
     return construct
 
 
-def _usual_value(field: Any) -> Any:
+def _constant_default(field: Any) -> Any:
     if field.default_factory in CONTAINERS:
         return field.default_factory()
-    return _NO_DEFAULT if field.is_required() or field.default_factory else field.default
+    if field.is_required() or field.default_factory:
+        return _NO_DEFAULT
+    return field.default
 
 
 def _differs(value: object, default: object) -> bool:
@@ -107,15 +116,17 @@ def why_invalid(value: Any) -> str:
     """Return why the validators of a model refuse a decoded instance, or an empty string. They may change it."""
     kind = type(value)
     inputs = {input_name(kind, name): getattr(value, name) for name in kind.model_fields}
-    # For an instance, only the validators of the whole model run, as they do when it is put into another one.
-    for each in [value] if None in inputs else [inputs, value]:
+    # The inputs go through all validators, but can be used only if each field has a name among them. For an instance,
+    # only the validators of the whole model run, as they do when it is put into another model.
+    candidates = [value] if None in inputs else [inputs, value]
+    for candidate in candidates:
         try:
-            kind.model_validate(each)
+            kind.model_validate(candidate)
         except sys.modules["pydantic_core"].ValidationError as error:
             first = error.errors()[0]
             return ": ".join([*map(str, first["loc"]), first["msg"]])
         except Exception as error:  # a validator that parses its input need not be able to take its own result
-            if each is value:
+            if candidate is value:
                 return str(error) or type(error).__name__
     return ""
 
@@ -129,14 +140,19 @@ def input_name(kind: Any, name: str) -> str | None:
     if alias is None or kind.model_config.get("validate_by_alias") is False:
         return name
     names = [each for each in getattr(alias, "choices", [alias]) if isinstance(each, str)]
-    return names[0] if names else name if kind.model_config.get("validate_by_name") else None
+    if names:
+        return names[0]
+    if kind.model_config.get("validate_by_name"):
+        return name
+    return None
 
 
 def aliases_of(kind: Any) -> dict[str, list[list[Any]]]:
     """Return the aliases of the fields of a model or a dataclass of pydantic. Each is a path, usually of one name."""
     found = {}
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        if (alias := field.validation_alias) is not None:
+        alias = field.validation_alias
+        if alias is not None:
             found[name] = [getattr(each, "path", [each]) for each in getattr(alias, "choices", [alias])]
     return found
 
@@ -151,12 +167,18 @@ def validator_of(annotation: Callable[[Callable[[type], Any]], Any]) -> Callable
         from pydantic import InstanceOf, TypeAdapter
 
         def instance_of(kind: Any) -> Any:  # the constructor of a model has validated it already
-            return cast("Any", InstanceOf)[get_origin(kind) or kind] if type_of_values(kind) is kind else kind
+            if type_of_values(kind) is not kind:
+                return kind
+            return cast("Any", InstanceOf)[get_origin(kind) or kind]
 
         adapter = TypeAdapter(annotation(instance_of))
     except Exception as error:  # pydantic has several classes of errors for a type
         raise TypeError(str(error)) from error
-    return partial(validated, adapter.validate_python, path_of=lambda at: "".join(f"[{shown(each)}]" for each in at))
+    return partial(validated, adapter.validate_python, path_of=_path_of_items)
+
+
+def _path_of_items(location: Sequence[Any]) -> str:
+    return "".join(f"[{shown(each)}]" for each in location)
 
 
 def validated(validate: Callable[[Any], Any], inputs: Any, path_of: Callable[[Sequence[Any]], str]) -> Any:

@@ -13,8 +13,9 @@ from .typed import Codec, TypedCodec
 class ResultCodec:
     """Converts a result as the application's ``response`` if it can, and otherwise as the command's own type.
 
-    The log does not record a command's own type, and 0.6.0 ignores it. So members, clients and sessions with and
-    without that type meet, and must have the same encoding for every result that all of them can convert.
+    The log does not record a command's own type, and 0.6.0 ignores it. So members, clients and sessions that know
+    that type work together with others that do not. They must all use the same encoding for every result that all of
+    them can convert.
     """
 
     def __init__(self, command: str, own: TypedCodec, response: Codec) -> None:
@@ -38,12 +39,18 @@ class ResultCodec:
             value = self._response.decode(data)
         except ConversionError:
             return self._own.decode(data)
-        if problem := _misfit(self._own, value):
-            with suppress(ConversionError):  # as a plain value, an encoded dataclass reads like a dict
-                if _misfit(self._response, typed := self._own.decode(data)):
-                    return typed
-            text = f"the result of {self._command} does not fit its Command[...], and will be refused in future"
-            warnings.warn(f"{text}: {problem}", DeprecationWarning, stacklevel=1)
+
+        problem = _why_unfit(self._own, value)
+        if not problem:
+            return value
+
+        with suppress(ConversionError):  # as a plain value, an encoded dataclass reads like a dict
+            typed = self._own.decode(data)
+            if _why_unfit(self._response, typed):
+                return typed
+
+        text = f"the result of {self._command} does not fit its Command[...], and will be refused in future"
+        warnings.warn(f"{text}: {problem}", DeprecationWarning, stacklevel=1)
         return value
 
     def copy(self, value: Any) -> Any:
@@ -52,10 +59,12 @@ class ResultCodec:
 
     def to_json(self, value: Any) -> Any:
         """See :meth:`Codec.to_json`."""
-        return (self._own if _misfit(self._response, value) else self._response).to_json(value)
+        if _why_unfit(self._response, value):
+            return self._own.to_json(value)
+        return self._response.to_json(value)
 
 
-def _misfit(codec: Codec, value: Any) -> str:
+def _why_unfit(codec: Codec, value: Any) -> str:
     """Return why a value does not have the type of a codec; empty if it has."""
     try:
         codec.copy(value)

@@ -69,6 +69,7 @@ class _Comparison:
         if lost and (len(before) == 1 or any(kind == "other" for kind, _ in lost)):
             yield self._other_type(old, new, path)
             return
+
         for member in sorted(before.keys() | after.keys()):
             kind, name = member
             if member not in after:
@@ -90,7 +91,9 @@ class _Comparison:
         if (old, new) in self._compared:
             return
         self._compared.add((old, new))
-        (kind, *before), (new_kind, *after) = self._old[old], self._new[new]
+
+        kind, *before = self._old[old]
+        new_kind, *after = self._new[new]
         if _identity(self._old[old]) != _identity(self._new[new]):
             yield self._other_type(old, new, path)
         elif kind == "class":
@@ -98,10 +101,8 @@ class _Comparison:
         elif kind in ("enum", "flag", "literal"):
             yield from _choices(before[0], after[0], path)
         elif new_kind != "custom":
-            for position, pair in enumerate(zip(before, after, strict=True)):
-                is_key = kind in ("dict", "Counter") and position == 0
-                step = f"[{position}]" if kind == "fixed tuple" else "[key]" if is_key else "[...]"
-                yield from self.types(pair[0], pair[1], path + step)
+            for position, (old_item, new_item) in enumerate(zip(before, after, strict=True)):
+                yield from self.types(old_item, new_item, path + _step(kind, position))
 
     def _fields(self, before: dict[str, Any], after: dict[str, Any], path: str) -> Iterator[Change]:
         for name in sorted(before.keys() | after.keys()):
@@ -109,15 +110,34 @@ class _Comparison:
             if name not in after:
                 yield Change(f"{field} was removed", False)
             elif name not in before:
-                constant = after[name][1] is not None
-                yield Change(f"{field} is new" + ("" if constant else ", and has no constant default"), constant)
+                _, new_default = after[name]
+                if new_default is None:
+                    yield Change(f"{field} is new, and has no constant default", False)
+                else:
+                    yield Change(f"{field} is new", True)
             else:
-                (old, old_default) = before[name]
-                (new, new_default) = after[name]
+                old, old_default = before[name]
+                new, new_default = after[name]
                 yield from self.types(old, new, field)
                 if old_default != new_default:
-                    how = "has lost its constant default" if new_default is None else "has another constant default"
-                    yield Change(f"{field} {how if old_default else 'now has a constant default'}", False)
+                    yield Change(f"{field} {_change_of_default(old_default, new_default)}", False)
+
+
+def _step(kind: str, position: int) -> str:
+    """Return the component of a path that leads from a container to one of the types in it."""
+    if kind == "fixed tuple":
+        return f"[{position}]"
+    if kind in ("dict", "Counter") and position == 0:
+        return "[key]"
+    return "[...]"
+
+
+def _change_of_default(old: bytes | None, new: bytes | None) -> str:
+    if not old:
+        return "now has a constant default"
+    if new is None:
+        return "has lost its constant default"
+    return "has another constant default"
 
 
 def _choices(before: dict[str, bytes], after: dict[str, bytes], path: str) -> Iterator[Change]:
@@ -134,7 +154,9 @@ def _members(shape: Shape, position: int) -> dict[_Member, int]:
     """Return the alternatives of a type, each with its node."""
     node = shape[position]
     if node[0] == "union":
-        return {("scalar", name): position for name in node[1]} | {("tag", tag): at for tag, at in node[2].items()}
+        scalars = {("scalar", name): position for name in node[1]}
+        classes = {("tag", tag): class_position for tag, class_position in node[2].items()}
+        return scalars | classes
     if node[0] == "optional":
         return {_NONE: position} | _members(shape, node[1])
     return {("other", _identity(node)): position}
@@ -142,7 +164,9 @@ def _members(shape: Shape, position: int) -> dict[_Member, int]:
 
 def _identity(node: list[Any]) -> str:
     """Return what two nodes must have in common for their contents to be comparable."""
-    return f"{node[0]} {node[1] if node[0] == 'custom' else len(node)}"
+    if node[0] == "custom":
+        return f"custom {node[1]}"
+    return f"{node[0]} {len(node)}"
 
 
 def type_text(shape: Shape, position: int) -> str:
@@ -157,7 +181,9 @@ def type_text(shape: Shape, position: int) -> str:
     if kind in _NAMES:
         return _NAMES[kind]
     items = ", ".join(type_text(shape, each) for each in rest)
-    return f"tuple[{items}, ...]" if kind == "tuple" else f"{kind.removeprefix('fixed ')}[{items}]"
+    if kind == "tuple":
+        return f"tuple[{items}, ...]"
+    return f"{kind.removeprefix('fixed ')}[{items}]"
 
 
 _NAMES = {

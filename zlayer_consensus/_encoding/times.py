@@ -13,7 +13,9 @@ TIMES: Final = (dt.datetime, dt.time, dt.timedelta)
 
 
 def standard_time(value: Any) -> Any:
-    """Return the same time with the same offset, as exactly one of :data:`TIMES`; the value itself if it is that.
+    """Return the same time, with the same offset, as an instance of one of :data:`TIMES` and not of a subclass.
+
+    A value that needs no change is returned itself.
 
     :raises ValueError: if it would be another time.
     """
@@ -25,14 +27,17 @@ def standard_time(value: Any) -> Any:
         is_same = value == made
     else:
         kind = dt.datetime if isinstance(value, dt.datetime) else dt.time
-        if type(value) is kind and not value.fold and (value.tzinfo is None or value.tzinfo is dt.UTC):
+        is_naive_or_utc = type(value) is kind and (value.tzinfo is None or value.tzinfo is dt.UTC)
+        if is_naive_or_utc and not value.fold:
             return value
+
         made = kind.fromisoformat(kind.isoformat(value))
         if type(value) is kind and repr(made) == repr(value):
             return value
         if made.tzinfo is None and (value.tzinfo is not None or value.fold):
             raise ValueError(f"a {kind.__name__} with a zone or a fold needs an offset from UTC, and this one has none")
         is_same = value.replace(tzinfo=None) == made.replace(tzinfo=None)
+
     if not is_same:
         raise ValueError(f"a {type(value).__qualname__} does not equal the nearest {type(made).__name__}; round it")
     return made

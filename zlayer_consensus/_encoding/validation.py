@@ -4,7 +4,7 @@ The annotations of a class are its schema. msgspec checks the types, and the bou
 :class:`Rule` adds a condition that ``Meta`` cannot express.
 
 This is on the path of every message, and never repeats a value in an error. Input that people write goes through
-``_checked`` instead, which is slower and explains more.
+``checked`` instead, which is slower and explains more.
 """
 
 from __future__ import annotations
@@ -87,8 +87,11 @@ def validate(plain: object, kind: type[T], name: str = "") -> T:
 
 def _error(path: str, reason: str) -> ValueError:
     # The text may quote an unknown key, of any length and with any characters.
-    text = (f"{path.removeprefix('.')}: {reason}" if path else reason)[:_MAX_ERROR]
-    return ValueError(text if text.isprintable() else repr(text)[1:-1])
+    text = f"{path.removeprefix('.')}: {reason}" if path else reason
+    text = text[:_MAX_ERROR]
+    if not text.isprintable():
+        text = repr(text)[1:-1]
+    return ValueError(text)
 
 
 @cache
@@ -102,14 +105,18 @@ def _find_rules(kind: Any) -> Iterator[tuple[str, Rule]]:
     arguments = get_args(kind)
     if origin is Annotated:
         yield from _rules(arguments[0])
-        yield from (("", each) for each in arguments[1:] if isinstance(each, Rule))
+        for note in arguments[1:]:
+            if isinstance(note, Rule):
+                yield "", note
     elif origin is tuple and arguments[-1] is ...:
-        yield from ((f"[...]{path}", _for_items(rule)) for path, rule in _rules(arguments[0]))
+        for path, rule in _rules(arguments[0]):
+            yield f"[...]{path}", _for_items(rule)
     elif any(map(_rules, arguments)):
         raise TypeError(f"the rules within {kind} would not be checked")
     elif isinstance(kind, type):
         for field, hint in get_type_hints(kind, include_extras=True).items():
-            yield from ((f".{field}{path}", _for_field(field, rule)) for path, rule in _rules(hint))
+            for path, rule in _rules(hint):
+                yield f".{field}{path}", _for_field(field, rule)
 
 
 def _for_items(rule: Rule) -> Rule:

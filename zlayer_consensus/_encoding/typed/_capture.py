@@ -36,10 +36,10 @@ _SCALARS: Final = frozenset(SCALARS)
 _REGION_BITS: Final = 20
 """Ids are kept in one set for each megabyte of addresses. A single set of millions would block the loop as it grows."""
 _FREED_AT_ONCE: Final = 8
-"""Runs that are dropped in one step."""
+"""How many runs are dropped in one step."""
 _REACHED_AGAIN: Final = "it refers to another part of the state; use a key for that"
 _SHOWN_PATH: Final = 100
-"""A path is cut after so many characters. One that follows a reference cycle repeats itself."""
+"""The maximum length of a path in a message. A path that follows a reference cycle is long, and repeats itself."""
 
 _Divisible = Container | FixedTuple | Record
 _Values = tuple[Any, ...]
@@ -129,11 +129,13 @@ class Capture:
         regions = defaultdict[int, set[int]](set)
         for values in self._originals:
             for identity in map(id, values):
-                if identity in (seen := regions[identity >> _REGION_BITS]):
+                seen = regions[identity >> _REGION_BITS]
+                if identity in seen:
                     self._repeated[identity] = None
                 seen.add(identity)
             yield b""
-        while regions:
+
+        while regions:  # freed in steps, too
             regions.popitem()
             yield b""
         [copy] = self._column
@@ -154,20 +156,25 @@ class Capture:
         runs: list[_Column] = []
         self._runs.append(runs)
         rest = iter(part.values)
-        ahead = list[Any]()
+        put_back: list[Any] = []  # the values of a run that was too large, which are taken again
         length = 16
-        while values := _read(part, ahead[:length] or islice(rest, length)):
-            del ahead[:length]
+        while True:
+            values = _read(part, put_back[:length] or islice(rest, length))
+            if not values:
+                break
+            del put_back[:length]
+
             walk = Walk(MAX_CAPTURE_VALUES)
-            noted = len(self._originals)
+            originals_before = len(self._originals)
             try:
                 walk.add(len(values))
-                runs.append(self._at_once(part._replace(values=values), depth, walk))
-                length = max(1, min(4 * length, len(values) * MAX_CAPTURE_VALUES // 4 // walk.size))
+                runs.append(self._in_one_step(part._replace(values=values), depth, walk))
+                ideal_length = len(values) * MAX_CAPTURE_VALUES // 4 // walk.size
+                length = max(1, min(4 * length, ideal_length))
             except TooLarge:
-                del self._originals[noted:]
+                del self._originals[originals_before:]
                 if len(values) > 1:
-                    ahead[:0] = values
+                    put_back[:0] = values
                     length = 1
                 else:
                     with inside(part.step):
@@ -179,38 +186,47 @@ class Capture:
         """Capture one value that takes several steps. A container of that size is never put together again."""
         form = _form_of(part.form, value)
         assert form is not None
-        if value is part.default:  # see _at_once
+        if value is part.default:  # see _in_one_step
             return (value,)
         if part.is_hashed:
             raise Problem("it is too large for a key, or for a member of a set")
         if _is_mutable(form) and id(value) in self._large:  # it may contain itself
             raise Problem(_REACHED_AGAIN)
         self._large.add(id(value))
+
         columns = {}
         for each in self._parts(form, (value,), depth, Walk(), part.is_saved):
             columns[each.step] = yield from self._in_runs(each, depth + 1)
         if not isinstance(form, Container):
-            return self._copies(form, (value,), _joining(form, (value,), columns), part.is_saved)
+            return self._copies(form, (value,), _assembler(form, (value,), columns), part.is_saved)
         whole = Captured(form.kind, len(value), getattr(value, "maxlen", None), list(columns.values()))
         return self._copies(form, (value,), lambda: [whole], part.is_saved)
 
     # Some values, in one step. These methods raise TooLarge if there are too many.
 
-    def _at_once(self, part: _Part, depth: int, walk: Walk) -> _Column:
+    def _in_one_step(self, part: _Part, depth: int, walk: Walk) -> _Column:
         values = _read(part, part.values)
         # No plain value with a hash can change. An attribute that is not saved may hold instances, too.
-        if _is_constant(part.form) or (part.is_hashed and part.is_saved and part.form is ANY):
+        is_plain_and_hashed = part.is_hashed and part.is_saved and part.form is ANY
+        if _is_constant(part.form) or is_plain_and_hashed:
             return values
-        if (kinds := set(map(type, values))) <= _SCALARS:
+        kinds = set(map(type, values))
+        if kinds <= _SCALARS:
             return values
+
         with inside(part.step):
-            capture = self._of_one_type if len(kinds) == 1 else self._of_several_types
-            column = capture(part, values, depth, walk)
+            if len(kinds) == 1:
+                column = self._of_one_type(part, values, depth, walk)
+            else:
+                column = self._of_several_types(part, values, depth, walk)
             if column is not values and part.is_hashed:
                 raise Problem("it has a key or a member that can be changed; use a frozen class for that")
-        if column is values or (default := part.default) is MISSING or default is None:
+
+        default = part.default
+        if column is values or default is MISSING or default is None:
             return column
-        # The encoder recognizes a default by its identity. A copy would count as work, and move the ends of its runs.
+        # The encoder recognizes a default by its identity, so keep the default itself. A copy would count as work, and
+        # change where the encoder ends its runs.
         return _Copies(lambda: (old if old is default else new for old, new in zip(values, column, strict=True)))
 
     def _of_several_types(self, part: _Part, values: _Values, depth: int, walk: Walk) -> _Column:
@@ -218,8 +234,9 @@ class Capture:
         columns = {}
         for kind in dict.fromkeys(kinds):
             if kind not in _SCALARS:
-                some = tuple(compress(values, map(is_, kinds, repeat(kind))))
-                if (column := self._of_one_type(part, some, depth, walk)) is not some:
+                of_this_kind = tuple(compress(values, map(is_, kinds, repeat(kind))))
+                column = self._of_one_type(part, of_this_kind, depth, walk)
+                if column is not of_this_kind:
                     columns[kind] = column
 
         def merge() -> Iterator[Any]:
@@ -233,38 +250,34 @@ class Capture:
         if form is None or _is_constant(form):
             return values
         parts = self._parts(form, values, depth, walk, part.is_saved)
-        columns = {each.step: self._at_once(each, depth + 1, walk) for each in parts}
+        columns = {each.step: self._in_one_step(each, depth + 1, walk) for each in parts}
         if not _is_mutable(form) and all(type(each) is tuple for each in columns.values()):
             return values
-        return self._copies(form, values, _joining(form, values, columns), part.is_saved)
+        return self._copies(form, values, _assembler(form, values, columns), part.is_saved)
 
     def _parts(self, form: _Divisible, values: _Values, depth: int, walk: Walk, is_saved: bool) -> list[_Part]:
         """Take values of one type apart."""
         if depth >= MAX_DEPTH:
             raise Problem(_REACHED_AGAIN)
-        part = partial(_Part, is_saved=is_saved)
         if isinstance(form, Container):
-            walk.add(sum(map(len, values)))
-            if form.kind not in MAPPINGS:
-                is_set = form.kind in (set, frozenset)
-                return [part("" if is_set else "[...]", form.item, chain.from_iterable(values), is_hashed=is_set)]
-            keys = chain.from_iterable(values)
-            items = chain.from_iterable(map(dict.values, values))
-            return [part("", form.key, keys, is_hashed=True), part("[...]", form.item, items)]
+            return _parts_of_containers(form, values, walk, is_saved)
         if isinstance(form, FixedTuple):
-            walk.add(len(form.items) * len(values))
-            if set(map(len, values)) != {len(form.items)}:
-                raise Problem(f"expected {len(form.items)} items")
-            return [part(f"[{at}]", each, map(itemgetter(at), values)) for at, each in enumerate(form.items)]
+            return _parts_of_tuples(form, values, walk, is_saved)
+        return self._parts_of_instances(form, values, walk, is_saved)
+
+    def _parts_of_instances(self, form: Record, values: _Values, walk: Walk, is_saved: bool) -> list[_Part]:
         walk.add(len(form.fields) * len(values))
         # A snapshot compares the other attributes with those that the constructor would give the instance.
         names = form.other_attributes(values) if self._checks else []
         others = [name for name in names if not is_cache(form.kind, name)]
         _check_can_be_copied(form, *others)
-        parts = [
-            part(f".{name}", each, map(attrgetter(name), values), default=default.value if default else MISSING)
-            for name, _, each, default in form.fields.values()
-        ]
+
+        parts = []
+        for name, field in form.fields.items():
+            default = field.default.value if field.default else MISSING
+            field_values = map(attrgetter(name), values)
+            parts.append(_Part(f".{name}", field.form, field_values, is_saved=is_saved, default=default))
+
         if others:
             walk.add(_PYTHON_LOOP * len(values))
             stored = [stored_attributes(each) for each in values]
@@ -278,13 +291,45 @@ class Capture:
         if not (self._checks and is_saved and _is_mutable(form)):
             return _Copies(make)
         self._originals.append(values)
-        return _Copies(lambda: map(self._one_copy, map(id, values), make()) if self._repeated else make())
+
+        def make_with_identities() -> Iterable[Any]:
+            if not self._repeated:
+                return make()
+            return map(self._one_copy, map(id, values), make())
+
+        return _Copies(make_with_identities)
 
     def _one_copy(self, identity: int, copy: Any) -> Any:
+        """Return ``copy``, or the first copy of the same original if that is in the state more than once."""
         if self._repeated.get(identity, copy) is None:
             self._repeated[identity] = copy
             self._repeated_copies.add(id(copy))
         return self._repeated.get(identity, copy)
+
+
+def _parts_of_containers(form: Container, values: _Values, walk: Walk, is_saved: bool) -> list[_Part]:
+    walk.add(sum(map(len, values)))
+    if form.kind in (set, frozenset):
+        return [_Part("", form.item, chain.from_iterable(values), is_hashed=True, is_saved=is_saved)]
+    if form.kind not in MAPPINGS:
+        return [_Part("[...]", form.item, chain.from_iterable(values), is_saved=is_saved)]
+
+    keys = chain.from_iterable(values)
+    items = chain.from_iterable(map(dict.values, values))
+    return [
+        _Part("", form.key, keys, is_hashed=True, is_saved=is_saved),
+        _Part("[...]", form.item, items, is_saved=is_saved),
+    ]
+
+
+def _parts_of_tuples(form: FixedTuple, values: _Values, walk: Walk, is_saved: bool) -> list[_Part]:
+    walk.add(len(form.items) * len(values))
+    if set(map(len, values)) != {len(form.items)}:
+        raise Problem(f"expected {len(form.items)} items")
+    return [
+        _Part(f"[{position}]", item_form, map(itemgetter(position), values), is_saved=is_saved)
+        for position, item_form in enumerate(form.items)
+    ]
 
 
 def _read(part: _Part, values: Iterable[Any]) -> _Values:
@@ -297,8 +342,8 @@ def _read(part: _Part, values: Iterable[Any]) -> _Values:
 # Putting values together.
 
 
-def _joining(form: _Divisible, values: _Values, columns: dict[str, _Column]) -> Callable[[], Iterable[Any]]:
-    """Return a function that makes copies of some values from the columns of their parts, which are by step."""
+def _assembler(form: _Divisible, values: _Values, columns: dict[str, _Column]) -> Callable[[], Iterable[Any]]:
+    """Return a function that makes copies of some values from the columns of their parts, keyed by step."""
     if isinstance(form, Record):
         return partial(_instances, form, len(values), {step[1:]: column for step, column in columns.items()})
     if isinstance(form, FixedTuple):
@@ -308,8 +353,18 @@ def _joining(form: _Divisible, values: _Values, columns: dict[str, _Column]) -> 
 
 
 def _containers(kind: type, lengths: tuple[int, ...], limits: Iterable[Any], columns: list[_Column]) -> Iterator[Any]:
-    collect, items = (dict, zip(*columns, strict=True)) if kind in MAPPINGS else (list, iter(columns[0]))
-    return map(make_container, repeat(kind), map(collect, map(islice, repeat(items), lengths)), limits)
+    """Make containers of the given lengths from consecutive items of the columns. The loops run in C."""
+    collect: Callable[[Any], Any]
+    items: Iterator[Any]
+    if kind in MAPPINGS:
+        collect = dict
+        items = zip(*columns, strict=True)
+    else:
+        collect = list
+        items = iter(columns[0])
+
+    slices = map(islice, repeat(items), lengths)
+    return map(make_container, repeat(kind), map(collect, slices), limits)
 
 
 def _instances(form: Record, count: int, columns: dict[str, _Column]) -> list[Any]:
@@ -325,9 +380,10 @@ def _instances(form: Record, count: int, columns: dict[str, _Column]) -> list[An
             made = list(map(tuple.__new__, repeat(kind), rows))
     else:
         made = list(map(object.__new__, repeat(kind, count)))
+
     for name, column in rest.items():
         if name in form.fields:
-            deque(map(object.__setattr__, made, repeat(name), column), maxlen=0)
+            deque(map(object.__setattr__, made, repeat(name), column), maxlen=0)  # a loop that runs in C
         else:
             for instance, item in zip(made, column, strict=True):
                 if item is not _Absent.ATTRIBUTE:
@@ -345,10 +401,14 @@ def _form_of(declared: Form, value: Any) -> _Divisible | None:
     kind: Any = type(value)
     if declared is ANY and is_class_type(kind):  # as in an index that a constructor builds
         declared = _form_of_class(kind)
-    _, form = divisible(declared, value) or (None, None)
-    if form is None or kind is not getattr(form, "kind", tuple):
-        raise Problem(f"a {type_name(kind)} cannot be copied; use plain containers and declared classes")
-    return form
+
+    found = divisible(declared, value)
+    if found is not None:
+        _, form = found
+        expected_kind = tuple if isinstance(form, FixedTuple) else form.kind
+        if kind is expected_kind:
+            return form
+    raise Problem(f"a {type_name(kind)} cannot be copied; use plain containers and declared classes")
 
 
 @lru_cache(1024)
@@ -372,7 +432,9 @@ def _check_can_be_copied(form: Record, *others: str) -> None:
         found.append("__getattribute__")
     if base is object and kind.__new__ is not object.__new__:
         found.append("__new__")
-    for name in [*field_names(kind), *others] if base is object else others:
+
+    names = [*field_names(kind), *others] if base is object else list(others)
+    for name in names:
         stored = inspect.getattr_static(kind, name, None)
         if inspect.ismemberdescriptor(stored):
             continue
@@ -380,6 +442,7 @@ def _check_can_be_copied(form: Record, *others: str) -> None:
             found.append(f"a descriptor for {name}")
         elif name not in (*form.fields, *others) and (hasattr(stored, "__get__") or hasattr(kind, "__getattr__")):
             found.append(f"code that computes {name}")  # a field with init=False, which the instance may not store
+
     if found:
         raise Problem(f"{type_name(kind)} has {found[0]}, so it cannot be copied; use a class without that")
 
@@ -392,12 +455,17 @@ def _is_mutable(form: Form) -> bool:
 
 @lru_cache(1024)
 def _is_constant(form: Form) -> bool:
-    """Return whether no value of a form can change. A value of another type can, but is refused whatever it holds."""
-    return not any(
-        each is ANY
-        or isinstance(each, Custom)
-        or _is_mutable(each)
-        # A frozen instance can have further attributes that are mutable.
-        or (isinstance(each, Record) and (each.needs_round_trip or len(field_names(each.kind)) > len(each.fields)))
-        for each in forms_in(form)
-    )
+    """Return whether no value of a form can change.
+
+    A value of the wrong type might change, but the encoder refuses it whatever it holds.
+    """
+    return not any(map(_may_change, forms_in(form)))
+
+
+def _may_change(form: Form) -> bool:
+    """Return whether a value of a form can change, apart from changes of its fields or items."""
+    if form is ANY or isinstance(form, Custom) or _is_mutable(form):
+        return True
+    if isinstance(form, Record):  # a frozen instance can have further attributes that are mutable
+        return form.needs_round_trip or len(field_names(form.kind)) > len(form.fields)
+    return False

@@ -26,14 +26,17 @@ _Classes: TypeAlias = dict[type, dict[str, _Enforce | None]]
 
 
 def constraint_of(kind: Any) -> _Enforce | None:
-    """Return a function that returns a value as validators leave it, or raises ``Problem``; None if none is needed.
+    """Return a function that enforces the constraints of an annotation, or None if it has none.
+
+    That function returns the value, which validators may have converted, or raises ``Problem``.
 
     :raises TypeError: if the annotation has a constraint that cannot be enforced.
     """
     classes: _Classes = {}
     _reduced(kind, [], partial(_collect_fields, classes, []))
     outer = _outer_constraint(kind)
-    if not any(any(fields.values()) for fields in classes.values()):
+    has_constrained_fields = any(any(fields.values()) for fields in classes.values())
+    if not has_constrained_fields:
         return outer
 
     def enforce(value: Any) -> Any:
@@ -49,6 +52,7 @@ def _outer_constraint(kind: Any) -> _Enforce | None:
     for_msgspec = _reduced(kind, found, lambda each: type_of_values(get_origin(each) or each))
     if not found:
         return None
+
     is_for_msgspec = [isinstance(each, msgspec.Meta) for each in found]
     if any(is_for_msgspec):
         msgspec.inspect.type_info(for_msgspec)  # refuses a constraint that does not suit its type
@@ -57,7 +61,9 @@ def _outer_constraint(kind: Any) -> _Enforce | None:
     validate = None if all(is_for_msgspec) else validator_of(partial(_reduced, kind, []))
 
     def enforce(value: Any) -> Any:
-        value = real(value) if validate is None else validate(real(value))
+        value = real(value)
+        if validate is not None:
+            value = validate(value)
         if any(is_for_msgspec):
             try:
                 msgspec.convert(value, for_msgspec)
@@ -71,33 +77,42 @@ def _outer_constraint(kind: Any) -> _Enforce | None:
 def _collect_fields(classes: _Classes, seen: list[object], kind: Any) -> Any:
     """Add the constraints of a class's fields, and of the classes in these, unless pydantic enforces them."""
     origin = get_origin(kind) or kind
-    if is_class_type(origin) and not hasattr(origin, "__pydantic_fields__") and kind not in seen:
-        seen.append(kind)
-        for name, default in defaults_of(origin).items():
-            if is_field_info(default):
-                advice = f"write {name}: Annotated[TYPE, Field(...)]"
-                raise TypeError(f"{origin.__name__} has Field(...) as the default of {name}: {advice}")
-        with suppress(NameError):  # the codec reports that
-            hints = types_of_arguments(kind)
-            fields = {name: _outer_constraint(hint) for name, hint in hints.items()}
-            if classes.setdefault(origin, fields) != fields:  # an instance does not show which of them it is
-                raise TypeError(f"{origin.__name__} has constraints, and occurs with different type arguments")
-            for hint in hints.values():
-                _reduced(hint, [], partial(_collect_fields, classes, seen))
+    if not is_class_type(origin) or hasattr(origin, "__pydantic_fields__") or kind in seen:
+        return kind
+    seen.append(kind)
+
+    for name, default in defaults_of(origin).items():
+        if is_field_info(default):
+            advice = f"write {name}: Annotated[TYPE, Field(...)]"
+            raise TypeError(f"{origin.__name__} has Field(...) as the default of {name}: {advice}")
+
+    with suppress(NameError):  # the codec reports that
+        hints = types_of_arguments(kind)
+        fields = {name: _outer_constraint(hint) for name, hint in hints.items()}
+        if classes.setdefault(origin, fields) != fields:  # an instance does not show its type arguments
+            raise TypeError(f"{origin.__name__} has constraints, and occurs with different type arguments")
+        for hint in hints.values():
+            _reduced(hint, [], partial(_collect_fields, classes, seen))
     return kind
 
 
 def _check_fields(value: Any, classes: _Classes, depth: int = 0) -> None:
-    """Check the instances of those classes within a value. They may be immutable, so nothing is converted."""
+    """Check the fields of each instance of ``classes`` in a value. It may be immutable, so nothing is converted."""
     if depth > MAX_DEPTH:
         raise Problem("it is nested too deeply, or contains itself")
+
+    # Each part has its step in a path, its value, and its constraint.
     parts: Iterable[tuple[str, Any, _Enforce | None]] = ()
-    if (fields := classes.get(type(value))) is not None:
+    fields = classes.get(type(value))
+    if fields is not None:
         parts = ((f".{name}", getattr(value, name), enforce) for name, enforce in fields.items())
-    elif isinstance(value := real(value), Mapping):
-        parts = ((f"[{shown(item[0])}]", each, None) for item in value.items() for each in item)
-    elif isinstance(value, list | tuple | set | frozenset | deque):
-        parts = ((f"[{position}]", each, None) for position, each in enumerate(value))
+    else:
+        value = real(value)
+        if isinstance(value, Mapping):
+            parts = ((f"[{shown(key)}]", each, None) for key, item in value.items() for each in (key, item))
+        elif isinstance(value, list | tuple | set | frozenset | deque):
+            parts = ((f"[{position}]", each, None) for position, each in enumerate(value))
+
     for step, part, enforce in parts:
         try:
             if enforce is not None:
@@ -108,21 +123,26 @@ def _check_fields(value: Any, classes: _Classes, depth: int = 0) -> None:
 
 
 def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) -> Any:
-    """Return an annotation without aliases and other notes than constraints, and add those to ``found``.
+    """Return an annotation without aliases, in which ``Annotated`` has only constraints. Add these to ``found``.
 
     :param instance_of: returns what stands for a class with fields, or for one like ``AwareDatetime``.
     """
     origin = get_origin(kind)
     arguments = get_args(kind)
     if origin is Annotated:
-        notes = [each for note in arguments[1:] for each in (note.metadata if is_field_info(note) else [note])]
-        found += (constraints := list(filter(_is_constraint, notes)))
+        notes: list[object] = []
+        for note in arguments[1:]:
+            notes += note.metadata if is_field_info(note) else [note]
+        constraints = list(filter(_is_constraint, notes))
+        found += constraints
         inner = _reduced(arguments[0], found, instance_of)
         return Annotated[inner, *constraints] if constraints else inner
     if type_of_values(kind) is not kind:
         found.append(kind)
         return instance_of(kind)
-    if (unaliased := unalias(kind)) is not kind:
+
+    unaliased = unalias(kind)
+    if unaliased is not kind:
         return _reduced(unaliased, found, instance_of)
     if is_class_type(origin or kind):
         return instance_of(kind)

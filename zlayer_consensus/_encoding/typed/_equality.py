@@ -44,26 +44,41 @@ def _normal(form: Form, value: Any) -> Any:
 
 
 def _normal_fields(form: Record, value: Any) -> dict[str, Any]:
-    kind = form.kind
+    ignored = _fields_not_compared(form.kind)
     found = {}
-    ignored = {each.name for each in attrs.fields(kind) if not each.eq} if attrs.has(kind) else set[str]()
-    if dataclasses.is_dataclass(kind):
-        ignored = {each.name for each in dataclasses.fields(kind) if not each.compare}
-    for name, _, field, default in form.fields.values():
-        normal = _normal(field, getattr(value, name))
-        if name not in ignored and (default is None or normal != _normal(field, field.read(default.wire))):
+    for name, _, field_form, default in form.fields.values():
+        normal = _normal(field_form, getattr(value, name))
+        if name in ignored:
+            continue
+        if default is None or normal != _normal(field_form, field_form.read(default.wire)):
             found[name] = normal
     return found
 
 
+def _fields_not_compared(kind: type) -> set[str]:
+    if dataclasses.is_dataclass(kind):
+        return {each.name for each in dataclasses.fields(kind) if not each.compare}
+    if attrs.has(kind):
+        return {each.name for each in attrs.fields(kind) if not each.eq}
+    return set()
+
+
 def _normal_items(form: Form, value: Any) -> list[Any]:
-    key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
+    key_form = form.key if isinstance(form, Container) else ANY
+    item_form = form.item if isinstance(form, Container) else ANY
     kind = type(value)
+
     if kind in MAPPINGS:
-        pairs = [(name, each) for name, each in value.items() if kind is not Counter or each]
-        return ["dict", *sorted(([_normal(key, name), _normal(item, each)] for name, each in pairs), key=dumps)]
-    items = [_normal(item, each) for each in value]
-    return ["set", *sorted(items, key=dumps)] if kind in (set, frozenset) else [kind.__name__, *items]
+        pairs = []
+        for key, item in value.items():
+            if kind is not Counter or item:  # a count of zero equals a missing one
+                pairs.append([_normal(key_form, key), _normal(item_form, item)])
+        return ["dict", *sorted(pairs, key=dumps)]
+
+    items = [_normal(item_form, each) for each in value]
+    if kind in (set, frozenset):
+        return ["set", *sorted(items, key=dumps)]
+    return [kind.__name__, *items]
 
 
 def _normal_scalar(value: Any) -> Any:
@@ -71,8 +86,9 @@ def _normal_scalar(value: Any) -> Any:
         return _normal_number(Decimal(value))
     if isinstance(value, dt.datetime):
         value = standard_time(value)
-        is_aware = value.tzinfo is not None
-        return ["moment", (value - _EPOCH) // _MICROSECOND] if is_aware else ["datetime", value.isoformat()]
+        if value.tzinfo is None:
+            return ["datetime", value.isoformat()]
+        return ["moment", (value - _EPOCH) // _MICROSECOND]
     if isinstance(value, dt.time):
         return ["time", _normal_scalar(dt.datetime.combine(_EPOCH, value))]
     return wrap(value, 0, Walk())
@@ -85,8 +101,10 @@ def _normal_number(number: Decimal) -> Any:
     sign, digits, exponent = number.as_tuple()
     if not isinstance(exponent, int):
         return ["number", "NaN" if number.is_nan() else str(number)]
+
     text = "".join(map(str, digits)).rstrip("0")
     exponent += len(digits) - len(text)
     if 0 <= exponent <= _INTEGER_DIGITS - len(text):
         return int(number)
-    return ["number", f"{'-' * sign}{text}e{exponent}"]
+    minus = "-" if sign else ""
+    return ["number", f"{minus}{text}e{exponent}"]

@@ -27,22 +27,24 @@ _NOT_FINITE = ("Infinity", "-Infinity", "NaN")
 """The floats for which JSON has no number. They are text, as in the JSON of Protocol Buffers."""
 _SLICE = 1 << 16
 _TOO_MANY_DIGITS = 10**4300
-"""From here on, Python neither writes nor reads an integer in decimal."""
+"""Python refuses to convert an integer of this size or more to or from decimal text."""
 
 
 class _Models(Enum):
     """What becomes of the object of JSON that stands for a model of pydantic."""
 
     VALIDATED = auto()
+    """It becomes a model for which the validators have run."""
     DECODED = auto()
-    """A model for which no validator has run."""
+    """It becomes a model for which no validator has run."""
     INPUT = auto()
-    """A dict for the model around it to validate. That would run some validators of an instance a second time."""
+    """It stays a dict, which the enclosing model validates. For an instance, some validators would run twice."""
     CHECKED = auto()
-    """A placeholder, since only its shape is known. That cannot be encoded, so each value is checked at once."""
+    """It becomes a placeholder, since only its shape is known. That cannot be encoded later to check it, so each value
+    is checked at once."""
 
     def as_instances(self) -> _Models:
-        """Return the choice for where a dict will not do, since it has no hash, and does not name its class."""
+        """Return the mode for keys, sets and unions, where a dict will not do: it has no hash, and names no class."""
         return _Models.VALIDATED if self is _Models.INPUT else self
 
 
@@ -62,9 +64,10 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
         case Union(), str() if value in _NOT_FINITE and float in form.scalars and str not in form.scalars:
             return float(value)
         case Union(), _ if type(value) not in form.scalars and not isinstance(value, WrittenFloat):
-            for kind in (each for each in _AS_TEXT if each in form.scalars):
-                with suppress(msgspec.ValidationError, UnicodeEncodeError):
-                    return check_number(msgspec.convert(value, kind))
+            for kind in _AS_TEXT:
+                if kind in form.scalars:
+                    with suppress(msgspec.ValidationError, UnicodeEncodeError):
+                        return check_number(msgspec.convert(value, kind))
         case Choice(), _:
             return _member(form, _with_floats(value))
         case Flags(), _:
@@ -80,10 +83,11 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
             }
             return make_container(form.kind, items)
         case Container(), list() if form.kind not in MAPPINGS:
-            models = models.as_instances() if form.kind in (set, frozenset) else models
-            return make_container(
-                form.kind, [_inside(f"[{n}]", form.item, item, models) for n, item in enumerate(value)]
-            )
+            if form.kind in (set, frozenset):
+                models = models.as_instances()
+            members = [_inside(f"[{position}]", form.item, item, models) for position, item in enumerate(value)]
+            return make_container(form.kind, members)
+
     if models is _Models.CHECKED:
         form.write(_with_floats(value), 0, Walk())
     return _with_floats(value)
@@ -101,20 +105,25 @@ def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
     given = {each.argument: _inside(f".{each.name}", each.form, value[each.name], inner) for each in fields}
     if not is_validated:
         return form.build(given)
+
     inputs = {}
     for name, item in given.items():
-        if (alias := input_name(form.kind, name)) is None:
+        alias = input_name(form.kind, name)
+        if alias is None:
             raise Problem("its alias is a path, so JSON can give it only with validate_by_name").inside(f".{name}")
         inputs[alias] = item
+    if models is _Models.INPUT:
+        return inputs
     model: Any = form.kind
-    return inputs if models is _Models.INPUT else validated(model.model_validate, inputs, partial(_path, form))
+    return validated(model.model_validate, inputs, partial(_path, form))
 
 
 def _path(form: Form, location: Sequence[Any]) -> str:
     """Return the path for the location of an error of pydantic, which has aliases in place of names."""
     path = ""
     for step in location:
-        form = form.other if isinstance(form, Optional) else form
+        if isinstance(form, Optional):
+            form = form.other
         if isinstance(form, Record) and form.is_model:
             name = next((each for each in form.fields if input_name(form.kind, each) == step), step)
             path = f"{path}.{name}"
@@ -164,13 +173,16 @@ def key_from_json(form: Form, text: str) -> Any:
 
 
 def _key(form: Form, text: str, models: _Models) -> Any:
-    """Return a key, which is JSON in a string unless its own JSON is a string."""
+    """Return the key of a mapping from its text, which is the key's JSON unless that is a string anyway."""
     try:
         with suppress(Problem):
-            form.write(key := from_json(form, text, models), 0, Walk())
+            key = from_json(form, text, models)
+            form.write(key, 0, Walk())
             hash(key)  # Decimal("sNaN") has none
             return key
-        hash(key := from_json(form, json.loads(text, **EXACT_NUMBERS), models))
+
+        key = from_json(form, json.loads(text, **EXACT_NUMBERS), models)
+        hash(key)
     except (ValueError, TypeError, RecursionError):
         raise Problem(f"{shown(text)} is not a valid key") from None
     return key
@@ -186,17 +198,35 @@ def to_json(form: Form, value: Any) -> Any:
     if isinstance(form, Choice) and isinstance(value, Enum):
         return to_json(ANY, value.value)
     if isinstance(form, Record):
-        fields = ((name, each.form, getattr(value, name)) for name, each in form.fields.items())
-        return {name: to_json(each, item) for name, each, item in fields if item is not OMITTED}
+        converted = {}
+        for name, field in form.fields.items():
+            item = getattr(value, name)
+            if item is not OMITTED:
+                converted[name] = to_json(field.form, item)
+        return converted
     if isinstance(form, FixedTuple):
         return list(map(to_json, form.items, value))
-    if type(value) not in CONTAINERS:
-        return to_json(form, real(value)) if isinstance(value, FieldProxy) else _scalar(value)
-    key, item = (form.key, form.item) if isinstance(form, Container) else (ANY, ANY)
+    if type(value) in CONTAINERS:
+        return _container_to_json(form, value)
+    if isinstance(value, FieldProxy):
+        return to_json(form, real(value))
+    return _scalar(value)
+
+
+def _container_to_json(form: Form, value: Any) -> Any:
+    key_form = form.key if isinstance(form, Container) else ANY
+    item_form = form.item if isinstance(form, Container) else ANY
     if type(value) not in MAPPINGS:
-        return [to_json(item, each) for each in value]
-    pairs = ((to_json(key, name), to_json(item, each)) for name, each in value.items())
-    return {name if isinstance(name, str) else json.dumps(name): each for name, each in pairs}
+        return [to_json(item_form, each) for each in value]
+
+    converted = {}
+    for key, item in value.items():
+        json_key = to_json(key_form, key)
+        json_item = to_json(item_form, item)
+        if not isinstance(json_key, str):
+            json_key = json.dumps(json_key)
+        converted[json_key] = json_item
+    return converted
 
 
 def _scalar(value: Any) -> Any:
@@ -208,14 +238,16 @@ def _scalar(value: Any) -> Any:
 
 
 def has_long_json(value: Any, limit: int) -> bool:
-    """Return whether the texts and bytes in a value take more than so many bytes in JSON, without making that."""
+    """Return whether the texts and bytes in a value would take more than ``limit`` bytes in JSON."""
     return size_of(value, limit, _text_size) > limit
 
 
 def _text_size(value: object) -> int:
     if type(value) is str:  # a control character takes six bytes
         return sum(len(msgspec.json.encode(value[at : at + _SLICE])) for at in range(0, len(value), _SLICE))
-    return len(value) * 4 // 3 if type(value) is bytes else 0
+    if type(value) is bytes:  # in base64
+        return len(value) * 4 // 3
+    return 0
 
 
 def plain_to_json(value: Any) -> Any:

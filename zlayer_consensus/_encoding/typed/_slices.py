@@ -102,7 +102,8 @@ def _head(major: int, count: int) -> bytes:
 
 def _run(items: list[Any]) -> Step:
     body = dumps(items)
-    return Step(_record(_RUN, body), body[len(_head(_ARRAY, len(items))) :])
+    head_bytes = len(_head(_ARRAY, len(items)))
+    return Step(_record(_RUN, body), body[head_bytes:])
 
 
 def _opening(shell: Any, count: int) -> bytes:
@@ -128,7 +129,9 @@ def divisible(form: Form, value: Any) -> tuple[str | None, Container | FixedTupl
         tag, form = form.classes[type(value)]
     if form is ANY:
         form = _PLAIN.get(kind_of(value), form)
-    return (tag, form) if isinstance(form, Container | FixedTuple | Record) else None
+    if isinstance(form, Container | FixedTuple | Record):
+        return tag, form
+    return None
 
 
 class Writer:
@@ -147,12 +150,16 @@ class Writer:
 
     def steps(self, form: Form, value: Any, depth: int = 0, key: Iterable[Any] = ()) -> Iterator[Step]:
         """Encode a value; ``key`` holds the wire form of its key or name, if it has one."""
-        wire = yield from self._whole(form, value, depth)
-        yield from self._divided(form, value, depth, key) if wire is _LARGE else [_run([*key, wire])]
+        wire = yield from self._write_whole(form, value, depth)
+        if wire is _LARGE:
+            yield from self._write_divided(form, value, depth, key)
+        else:
+            yield _run([*key, wire])
 
-    def _whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
+    def _write_whole(self, form: Form, value: Any, depth: int, *, divide: bool = True) -> Generator[Step, None, Any]:
         """Return the wire form of a value, or ``_LARGE``."""
-        walk = Walk(MAX_STEP_VALUES if divide and divisible(form, value) else inf, exact=True)
+        limit = MAX_STEP_VALUES if divide and divisible(form, value) else inf
+        walk = Walk(limit, exact=True)
         try:
             wire = form.write(value, depth, walk)
         except TooLarge:
@@ -166,27 +173,31 @@ class Writer:
         """Check what a walk has converted; ``both`` returns the original and its decoded copy."""
         if not self._checks:
             return
-        self._note(walk.mutable)
+        self._check_not_shared(walk.mutable)
         if walk.needs_round_trip:
             yield from _compared(*both())
 
-    def _note(self, identities: list[int]) -> None:
+    def _check_not_shared(self, identities: list[int]) -> None:
+        """Remember the ids of mutable objects, and raise :class:`Shared` if one occurs for the second time."""
         if self._repeated is not None:
             identities = list(filter(self._repeated.__contains__, identities))
         new = set(identities)
         if len(new) < len(identities):
-            raise Shared(Counter(identities).most_common(1)[0][0])
+            [(most_common, _)] = Counter(identities).most_common(1)
+            raise Shared(most_common)
         if not self._mutable.isdisjoint(new):
             raise Shared(next(each for each in identities if each in self._mutable))
         self._mutable |= new
 
-    def _divided(self, form: Form, value: Any, depth: int, key: Iterable[Any]) -> Iterator[Step]:
+    def _write_divided(self, form: Form, value: Any, depth: int, key: Iterable[Any]) -> Iterator[Step]:
         """Encode a large value. Its own type and depth were checked by the attempt to convert it whole."""
         found = divisible(form, value)
         assert found is not None
         tag, form = found
-        if self._checks and (form.mutable if isinstance(form, Record) else kind_of(value) not in (tuple, frozenset)):
-            self._note([id(value)])
+        is_mutable = form.mutable if isinstance(form, Record) else kind_of(value) not in (tuple, frozenset)
+        if self._checks and is_mutable:
+            self._check_not_shared([id(value)])
+
         shell: Any
         if isinstance(form, Record):
             fields = yield from self._fields_to_write(form, value, depth)
@@ -195,11 +206,18 @@ class Writer:
             items = self._fields(form, value, depth, fields)
         else:
             shell = _shell(value)
-            count = len(value) * (2 if kind_of(value) in MAPPINGS else 1)
-            items = self._fixed(form, value, depth) if isinstance(form, FixedTuple) else self._items(form, value, depth)
+            count = 2 * len(value) if kind_of(value) in MAPPINGS else len(value)
+            if isinstance(form, FixedTuple):
+                items = self._fixed(form, value, depth)
+            else:
+                items = self._items(form, value, depth)
         if tag is not None:
             shell = {tag: shell}
-        yield Step(_record(_OPEN, dumps([*key, shell])), b"".join(map(dumps, key)) + _opening(shell, count))
+
+        record = _record(_OPEN, dumps([*key, shell]))
+        encoding = b"".join(map(dumps, key)) + _opening(shell, count)
+        yield Step(record, encoding)
+
         if self._checks and isinstance(form, Record) and form.may_change(value):
             items = _check_round_trip(form, value, items)
         yield from items
@@ -210,7 +228,8 @@ class Writer:
         fields = {}
         for name, _, field_form, default in form.fields.values():
             with inside(f".{name}"):
-                wire = yield from self._whole(field_form, getattr(value, name), depth + 1)
+                wire = yield from self._write_whole(field_form, getattr(value, name), depth + 1)
+            # Equality is not enough: 0, 0.0, -0.0 and False all compare equal.
             if default is None or wire != default.wire or repr(wire) != repr(default.wire):
                 fields[name] = wire
         return fields
@@ -219,7 +238,7 @@ class Writer:
         for name, wire in fields.items():
             if wire is _LARGE:
                 with inside(f".{name}"):
-                    yield from self._divided(form.fields[name].form, getattr(value, name), depth + 1, [name])
+                    yield from self._write_divided(form.fields[name].form, getattr(value, name), depth + 1, [name])
             else:
                 yield _run([name, wire])
 
@@ -237,9 +256,15 @@ class Writer:
         sorted_runs: list[list[bytes]] = []
         position = 0
         length = 1
-        while ahead := ahead + list(islice(rest, max(0, length - len(ahead)))):
+        while True:
+            ahead += islice(rest, max(0, length - len(ahead)))
+            if not ahead:
+                break
             batch = ahead[:length]
-            walk = Walk(inf if is_set and len(batch) == 1 else MAX_STEP_VALUES, exact=True)
+
+            # A member of a set is never divided, however large it is.
+            limit = inf if is_set and len(batch) == 1 else MAX_STEP_VALUES
+            walk = Walk(limit, exact=True)
             try:
                 wires = yield from self._batch(form, batch, depth, position, walk)
             except TooLarge:
@@ -251,8 +276,12 @@ class Writer:
             else:
                 if is_set:
                     sorted_runs.append(sorted(map(dumps, wires)))
-                yield Step() if is_set else _run(wires)
-                length = max(1, min(4 * length, len(batch) * MAX_STEP_VALUES // 4 // walk.size))
+                    yield Step()
+                else:
+                    yield _run(wires)
+                ideal_length = len(batch) * MAX_STEP_VALUES // 4 // walk.size
+                length = max(1, min(4 * length, ideal_length))
+
             position += len(batch)
             del ahead[: len(batch)]
         yield from _merged(sorted_runs)
@@ -267,17 +296,27 @@ class Writer:
         if form.kind in MAPPINGS:
             wires = wrap_pairs(batch, depth, walk, key.write, item.write)
             yield from self._check(walk, lambda: (dict(batch), unwrap_pairs(wires, key.read, item.read)))
-        else:
-            wires = wrap_items(batch, depth, walk, item.write, position)
-            after = lambda: dict(enumerate(unwrap_items(wires, item.read, position), position))  # noqa: E731
-            yield from self._check(walk, lambda: (dict(enumerate(batch, position)), after()))
+            return wires
+
+        def originals_and_copies() -> tuple[Any, Any]:
+            # As dicts, so that the path of a difference has the position in the container, and not in the batch.
+            originals = dict(enumerate(batch, position))
+            copies = dict(enumerate(unwrap_items(wires, item.read, position), position))
+            return originals, copies
+
+        wires = wrap_items(batch, depth, walk, item.write, position)
+        yield from self._check(walk, originals_and_copies)
         return wires
 
     def _large_item(self, form: Container, item: Any, depth: int, position: int) -> Iterator[Step]:
-        key, item = item if form.kind in MAPPINGS else (position, item)
-        with inside(f"[{shown(key)}]"):
-            keys = [(yield from self._whole(form.key, key, depth + 1, divide=False))] if form.kind in MAPPINGS else []
-            yield from self.steps(form.item, item, depth + 1, keys)
+        if form.kind in MAPPINGS:
+            key, value = item
+            with inside(f"[{shown(key)}]"):
+                key_wire = yield from self._write_whole(form.key, key, depth + 1, divide=False)
+                yield from self.steps(form.item, value, depth + 1, [key_wire])
+        else:
+            with inside(f"[{position}]"):
+                yield from self.steps(form.item, item, depth + 1)
 
 
 def _shell(value: Any) -> Any:
@@ -321,7 +360,11 @@ def _check_round_trip(form: Record, value: Any, fields: Iterator[Step]) -> Itera
 
 
 def _compared(before: Any, after: Any) -> Iterator[Step]:
-    return (Step() for _ in islice(compare(before, after, exact=True), 0, None, max(1, MAX_STEP_VALUES // 4)))
+    """Compare two values, and yield an empty step now and then."""
+    comparisons_per_step = max(1, MAX_STEP_VALUES // 4)
+    for number, _ in enumerate(compare(before, after, exact=True)):
+        if number % comparisons_per_step == 0:
+            yield Step()
 
 
 class Loader:
@@ -329,7 +372,7 @@ class Loader:
 
     def __init__(self, form: Form) -> None:
         self._data = bytearray()
-        self._open = [_Open(FixedTuple([form]), root=True)]
+        self._open = [_OpenValue(FixedTuple([form]), root=True)]
 
     def feed(self, data: bytes) -> None:
         """Decode the next bytes of the stream, as far as they complete records."""
@@ -356,12 +399,15 @@ class Loader:
             self._open.pop()
             self._open[-1].put(innermost.slot, value)
             return
+
         items = cbor.loads(body, max_depth=CBOR_DEPTH, schema=True)
-        if type(items) is not list or kind not in (_RUN, _OPEN) or len(self._open) > MAX_DEPTH + (kind == _RUN):
+        max_open = MAX_DEPTH + 1 if kind == _RUN else MAX_DEPTH
+        if type(items) is not list or kind not in (_RUN, _OPEN) or len(self._open) > max_open:
             raise ValueError(f"{kind!r} does not belong here")
         if kind == _RUN:
             innermost.extend(items)
             return
+
         *key, shell = items
         form, slot, step = innermost.next_item(*key)
         with inside(step):
@@ -376,24 +422,41 @@ class Loader:
         return self._open[0].items[0]
 
 
-def _opened(form: Form, shell: Any) -> _Open:
+def _opened(form: Form, shell: Any) -> _OpenValue:
     if isinstance(form, Optional):
         form = form.other
-    if isinstance(form, Union) and type(shell) is dict and has_text_keys(shell) and len(shell) == 1:
+    has_tag = type(shell) is dict and has_text_keys(shell) and len(shell) == 1
+    if isinstance(form, Union) and has_tag:
         [(tag, shell)] = shell.items()
         form = form.member(tag)
     if isinstance(form, Record) and shell == {}:
-        return _Open(form)
+        return _OpenValue(form)
+
     kind, items, maxlen = open_container(shell)
     if form is ANY and kind in CONTAINERS:
         form = Container(kind, ANY)
-    if items or kind is not (form.kind if isinstance(form, Container) else isinstance(form, FixedTuple) and tuple):
+    if isinstance(form, Container):
+        has_declared_kind = kind is form.kind
+    else:
+        has_declared_kind = isinstance(form, FixedTuple) and kind is tuple
+    if items or not has_declared_kind:
         raise Problem(f"a {type_name(kind)} does not belong here")
     assert isinstance(form, Container | FixedTuple)
-    return _Open(form, maxlen=maxlen)
+    return _OpenValue(form, maxlen=maxlen)
 
 
-class _Open:
+def _empty_items(form: Container | FixedTuple | Record) -> Any:
+    """Return an empty container in which to collect the items, or the fields, of a value."""
+    if isinstance(form, Record):
+        return {}
+    if isinstance(form, Container) and form.kind in MAPPINGS:
+        return form.kind()
+    if isinstance(form, Container) and form.kind in (set, frozenset):
+        return set()
+    return []
+
+
+class _OpenValue:
     """A container or an instance whose items are being read.
 
     :param root: whether its only item is the whole value, which has no step in a path.
@@ -403,8 +466,7 @@ class _Open:
         self._form = form
         self._maxlen = maxlen
         self._root = root
-        kind = form.kind if isinstance(form, Container) else dict if isinstance(form, Record) else list
-        self.items: Any = kind() if kind in MAPPINGS else set() if kind in (set, frozenset) else []
+        self.items: Any = _empty_items(form)
         self.slot: Any = None
         """Its key or argument in the value that contains it."""
         self.step = ""
@@ -421,11 +483,13 @@ class _Open:
                 return field.form, field.argument, f".{field.name}"
             assert isinstance(form, Container)
             return form.item, form.key.read(wire), f"[{shown(wire)}]"
+
         if key or type(self.items) is set:
             raise ValueError("it has a key, or divides the member of a set")
         assert not isinstance(form, Record)
         item = form.items[position] if isinstance(form, FixedTuple) else form.item
-        return item, None, "" if self._root else f"[{position}]"
+        step = "" if self._root else f"[{position}]"
+        return item, None, step
 
     def put(self, slot: Any, value: Any) -> None:
         """Add one item."""
@@ -446,7 +510,10 @@ class _Open:
             self._update(unwrap_pairs(run, form.key.read, form.item.read))
         else:
             values = unwrap_items(run, form.item.read, len(self.items))
-            (self.items.update if type(self.items) is set else self.items.extend)(values)
+            if type(self.items) is set:
+                self.items.update(values)
+            else:
+                self.items.extend(values)
 
     def _update(self, more: dict[Any, Any]) -> None:
         expected = len(self.items) + len(more)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from hashlib import sha256
-from itertools import count
 from typing import Any
 
 from ...errors import ConversionError
@@ -47,13 +46,20 @@ class StateCodec:
         :raises ConversionError: if the state would not be restored unchanged, or does not fit ``old_shape``.
         """
         yield _MAGIC
-        old = None if old_shape in (None, self.shape) else Loader(form_of_shape(old_shape or []))
-        state, repeated = (yield from state.value()) if isinstance(state, Capture) else (state, None)
+
+        old = None
+        if old_shape is not None and old_shape != self.shape:
+            old = Loader(form_of_shape(old_shape))
+        repeated = None
+        if isinstance(state, Capture):
+            state, repeated = yield from state.value()
+
         with _converting(self._name):
             try:
                 for record, _ in Writer(checks=True, repeated=repeated).steps(self._form, state):
                     yield record[:_CHUNK]
-                    yield from (record[at : at + _CHUNK] for at in range(_CHUNK, len(record), _CHUNK))
+                    for start in range(_CHUNK, len(record), _CHUNK):
+                        yield record[start : start + _CHUNK]
                     if old is not None:
                         self._check_fit(old, record)
                         yield b""
@@ -74,14 +80,16 @@ class StateCodec:
         that have loaded the snapshot than on the others.
         """
         paths: list[str] = []
-        for number, path in zip(count(), _paths(state, identity, "state", set(), repeated)):
+        for number, path in enumerate(_paths(state, identity, "state", set(), repeated)):
             if path:
                 paths.append(path)
             if len(paths) == 2:
                 break
             if number % (MAX_STEP_VALUES // 4 + 1) == 0:
                 yield b""
-        first, second, *_ = *paths, "a key or a member of a set", "another one"
+
+        paths += ["a key or a member of a set", "another one"]  # these have no path, so they were not found
+        first, second = paths[:2]
         problem = f"{second} is the same object as {first}, and would come back as another one: keep it in one "
         raise ConversionError("state", self._name, problem + "of these places, and its key in the other") from None
 
@@ -146,9 +154,12 @@ def _paths(value: Any, identity: int, path: str, visited: set[int], repeated: se
     if type(value) in SCALARS or id(value) in visited:
         return
     visited.add(id(value))
-    named = is_class_type(type(value))
+    has_fields = is_class_type(type(value))
     for key, item in contents(value):
-        yield from _paths(item, identity, f"{path}.{key}" if named else f"{path}[{shown(key)}]", visited, repeated)
+        item_path = f"{path}.{key}" if has_fields else f"{path}[{shown(key)}]"
+        yield from _paths(item, identity, item_path, visited, repeated)
+
     # An immutable value may be in several places, and another copy may get the id of one that was dropped.
-    if isinstance(value, tuple) or named or (repeated is not None and id(value) not in repeated):
+    is_short_lived_copy = repeated is not None and id(value) not in repeated
+    if isinstance(value, tuple) or has_fields or is_short_lived_copy:
         visited.discard(id(value))

@@ -31,23 +31,22 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
     yield
     if not exact and isinstance(before, TIMES) and isinstance(after, TIMES):
         with suppress(ValueError):
-            before, after = standard_time(before), standard_time(after)
+            before, after = standard_time(before), standard_time(after)  # both are converted, or neither
+
     kind = kind_of(before)
     if kind is not type(after):
         if isinstance(before, FieldProxy):
             yield from _compare(real(before), after, active, exact)
             return
         raise Problem(f"{type_name(kind)} would come back as {type_name(type(after))}")
+
     if kind in (list, tuple, deque, set, frozenset, *MAPPINGS) and len(before) != len(after):
         raise Problem(f"{len(before)} items would come back as {len(after)}")
     if kind is deque and before.maxlen != after.maxlen:
         raise Problem(f"its maximum length would come back as {after.maxlen}")
     if kind in (set, frozenset, *MAPPINGS):
-        for key, other in zip(before, after, strict=True):
-            is_there = key in after and (kind not in MAPPINGS or key == other)
-            if not is_there and (exact or not _is_same_moment(key, [other] if kind in MAPPINGS else after)):
-                raise Problem(f"{shown(key)} would not come back" + (" in its place" if key in after else ""))
-            yield
+        yield from _compare_keys(before, after, exact)
+
     if _fields(kind) is not None or kind in (list, tuple, deque, *MAPPINGS):
         if id(before) in active:  # a constructor has set a reference to an object's parent
             return
@@ -60,16 +59,40 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
                 raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
         yield from _compare_other_attributes(before, after, active, exact)
         active.remove(id(before))
-    # Times in different zones may compare equal, and NaN never does.
-    elif kind not in (set, frozenset) and not (repr(before) == repr(after) if kind in _INEXACT else before == after):
-        raise Problem(f"{shown(before)} would come back as {shown(after)}")
+    elif kind not in (set, frozenset):
+        if kind in _INEXACT:  # times in different zones may compare equal, and NaN never does
+            is_same = repr(before) == repr(after)
+        else:
+            is_same = before == after
+        if not is_same:
+            raise Problem(f"{shown(before)} would come back as {shown(after)}")
+
+
+def _compare_keys(before: Any, after: Any, exact: bool) -> Iterator[None]:
+    """Compare the members of two sets, or the keys of two mappings and their order."""
+    is_mapping = type(after) in MAPPINGS
+    for key, other in zip(before, after, strict=True):
+        is_there = key in after and (not is_mapping or key == other)
+        if not is_there and not exact:
+            candidates = [other] if is_mapping else after
+            is_there = _is_same_moment(key, candidates)
+        if not is_there:
+            where = " in its place" if key in after else ""
+            raise Problem(f"{shown(key)} would not come back{where}")
+        yield
 
 
 def _is_same_moment(key: Any, candidates: Iterable[Any]) -> bool:
-    """Return whether a key with times is among some others, which ``==`` denies if its hour is repeated or skipped."""
-    for other in candidates if _has_times(key) else ():
+    """Return whether a key contains times, and stands for the same moments as one of the candidates.
+
+    ``==`` denies that for a time in an hour that its zone repeats or skips.
+    """
+    if not _has_times(key):
+        return False
+    for candidate in candidates:
         with suppress(Problem):
-            deque(compare(key, other), maxlen=0)
+            for _ in compare(key, candidate):
+                pass
             return True
     return False
 
@@ -113,9 +136,14 @@ _INEXACT = frozenset(SCALARS) - _EXACT
 def contents(value: Any) -> Iterator[tuple[Any, Any]]:
     """Iterate over the ``(index, item)``, ``(key, value)`` or ``(field name, value)`` pairs of a value."""
     kind = kind_of(value)
-    if (names := _fields(kind)) is not None:
+    names = _fields(kind)
+    if names is not None:
         return ((name, getattr(value, name, None)) for name in names)
-    return iter(value.items()) if kind in MAPPINGS else enumerate(value if kind in (list, tuple, deque) else ())
+    if kind in MAPPINGS:
+        return iter(value.items())
+    if kind in (list, tuple, deque):
+        return enumerate(value)
+    return iter(())
 
 
 _fields: Callable[[Any], list[str] | None] = functools.cache(
