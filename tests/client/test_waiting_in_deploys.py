@@ -127,7 +127,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.cluster.until(lambda: follower.results[-1] == 20, 36)
         self.deploy(1, "third")
         self.cluster.run(3)
-        self.assertLess(client._calls._live._stays_until, self.clock.seconds() + 5)
+        self.assertLess(client._calls._live._fallback_until, self.clock.seconds() + 5)
 
     def test_client_returns_to_the_leading_release_after_a_lost_connection_without_an_older_result(self) -> None:
         self.deploy(2, Doubled)

@@ -91,7 +91,7 @@ class Calls(Generic[Request, Response]):
     def _next_result(
         self, query: Query[_T, Request], known: bytes, *, timeout: float | None
     ) -> Deferred[tuple[bytes, _T]]:
-        """Fires with a result whose digest is not ``known``, after its digest."""
+        """Wait for a result whose digest is not ``known``; fires with the digest and the result."""
         return self._call("_next_result", query, known, timeout=timeout)
 
     def status(self, *, timeout: float | None = None) -> Deferred[Status]:

@@ -1,4 +1,8 @@
-"""Iterators that never end in silence. A generator does, once a wait for its next item was cancelled or has failed."""
+"""Iterators that do not appear to be exhausted after an error.
+
+Once a wait for its next item was cancelled or has failed, an ordinary generator is finished. A caller that tries again
+is told that there are no more items, and may take that for a regular end. These iterators go on, or raise an error.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +35,11 @@ class _Results(Generic[_T]):
         self._query = snapshot_of(query)
         self._ask = ask
         self._known = b""
-        self._is_waiting = self._is_closed = False
+        self._is_waiting = False
+        self._is_closed = False
 
     @contextmanager
-    def _alone(self) -> Iterator[None]:
+    def _as_only_reader(self) -> Iterator[None]:
         """Refuse a second reader, whose result could be older than one that the first has got."""
         if self._is_waiting:
             raise RuntimeError("another caller already waits for the next result of this watch")
@@ -51,7 +56,7 @@ class BlockingResults(_Results[tuple[bytes, _T]], Iterator[_T]):
     def __next__(self) -> _T:
         if self._is_closed:
             raise StopIteration
-        with self._alone():
+        with self._as_only_reader():
             self._known, result = self._ask(self._query, self._known)
         return result
 
@@ -66,7 +71,7 @@ class AsyncResults(_Results[Awaitable[tuple[bytes, _T]]], AsyncIterator[_T]):
     async def __anext__(self) -> _T:
         if self._is_closed:
             raise StopAsyncIteration
-        with self._alone():
+        with self._as_only_reader():
             self._known, result = await self._ask(self._query, self._known)
         return result
 
@@ -115,7 +120,10 @@ class _GuardedBlocking(Iterator[_T]):
 
 
 def raises_if_resumed(function: Callable[_P, _T]) -> Callable[_P, _T]:
-    """Decorate a generator of either kind, so that asking for an item after an error or a cancellation raises."""
+    """Decorate a generator function, which may be asynchronous.
+
+    After an error or a cancellation, asking its generator for another item raises ``RuntimeError``.
+    """
     guarded: Any = _GuardedAsync if isasyncgenfunction(function) else _GuardedBlocking
 
     @wraps(function)

@@ -37,8 +37,10 @@ async def retry(
             return await attempt(max(0.001, min(limit, end - started)))
         except ConsensusError as error:
             pause = next(delays)
-            if not is_temporary(error) or isinstance(error, NodeStopped) or clock.seconds() + pause >= end:
+            may_succeed_later = is_temporary(error) and not isinstance(error, NodeStopped)
+            if not may_succeed_later or clock.seconds() + pause >= end:
                 raise
+
         limit = max(limit, 2 * (clock.seconds() - started))  # the cluster may only be slow
         await sleep(pause)
 
@@ -59,7 +61,10 @@ class ClockTiming:
         return _Waiter(self.clock, self._resume)
 
     def _resume(self, resume: Callable[[], object]) -> None:
-        """Resume a coroutine: now, or after those that are being resumed. Each of thousands may wake the next."""
+        """Resume a coroutine now or, if others are being resumed, after them.
+
+        Each of thousands of coroutines may wake the next one. Without the queue, that would overflow the stack.
+        """
         self._woken.append(resume)
         if len(self._woken) == 1:
             while self._woken:
@@ -76,7 +81,9 @@ class _Waiter:
         self._woken: Deferred[None] = Deferred()
 
     async def wait(self, seconds: float) -> None:
-        timer = None if seconds == math.inf else self._clock.callLater(max(0.0, seconds), self._fire)
+        timer = None
+        if seconds != math.inf:
+            timer = self._clock.callLater(max(0.0, seconds), self._fire)
         try:
             await self._woken
         finally:

@@ -164,7 +164,10 @@ class MemberCalls:
 
 
 def is_member(member: object) -> bool:
-    """Return whether this can be the id or the name of a member. Digits are no name: a path takes them for an id."""
+    """Return whether this can be the id or the name of a member.
+
+    A string of digits is not a name, because in the path of a URL it would be read as an id.
+    """
     if isinstance(member, str):
         return bool(MEMBER_NAME.fullmatch(member)) and not member.isdecimal()
     return type(member) is int and 0 < member < 1 << 63
@@ -173,11 +176,14 @@ def is_member(member: object) -> bool:
 def check_member(member: object, *, is_new: bool = False) -> None:
     """Refuse what cannot be the id or the name of a member, before it gets into a path or a message.
 
-    :param is_new: whether the node is to be added, for which every valid name will do.
+    :param is_new: whether the node is to be added. Then every valid name is accepted.
     :raises ValueError: if it is neither.
     """
-    if not (is_member(member) or (is_new and name_rule(member) is None)):
-        raise ValueError(f"member must be an id, as a positive int, or a name, not {member!r}")
+    if is_member(member):
+        return
+    if is_new and name_rule(member) is None:
+        return
+    raise ValueError(f"member must be an id, as a positive int, or a name, not {member!r}")
 
 
 def check_role(role: object) -> None:

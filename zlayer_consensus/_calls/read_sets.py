@@ -10,7 +10,7 @@ from hashlib import sha256
 from typing import Final, NamedTuple, TypeVar
 
 EVERYTHING: Final = -1
-"""Among written parts: it wakes every query, also one that has read nothing. No hash has this value."""
+"""A write with this part wakes every query, even one that has read nothing. No hash has this value."""
 ANY_WRITE: Final = 0
 """Every write has this part."""
 MAX_READ: Final = 1000
@@ -34,10 +34,13 @@ class ReadSet:
 
     def add(self, part: int) -> None:
         """Record a read."""
-        self.parts.add(part if len(self.parts) < MAX_READ else ANY_WRITE)
+        if len(self.parts) < MAX_READ:
+            self.parts.add(part)
+        else:
+            self.parts.add(ANY_WRITE)
 
     def timed(self, function: Callable[[], _T]) -> _T:
-        """Call the query. Unlike the time until its result, this includes no wait for a thread."""
+        """Call the query's function, and record how long it runs. The wait for a free thread does not count."""
         started = self._now()
         try:
             return function()
@@ -46,7 +49,7 @@ class ReadSet:
 
 
 class LiveResult(NamedTuple):
-    """An encoded result of a live query, after the digest with which its caller asks for the next one."""
+    """An encoded result of a live query, and its digest, with which the caller asks for the next result."""
 
     digest: bytes
     data: bytes

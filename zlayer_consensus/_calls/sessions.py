@@ -17,10 +17,10 @@ WINDOW: Final = 64
 """Maximum span of sequence numbers from the oldest unfinished write to the newest. The cluster keeps this
 many replies. A write that falls out of the window is refused, and never applied twice."""
 _WRITES: Final = 8 * WINDOW
-"""How many writes have a number at a time."""
+"""The maximum number of writes in progress. Further ones wait before they get a sequence number."""
 _REGISTRATION_SECONDS: Final = 4.0
-"""How long writes wait for the registration of another. Its caller may not be running: its event loop may have stopped,
-or a signal handler may have interrupted it."""
+"""How long writes wait while another write registers a session. There is a limit because that write may be stuck: its
+event loop may have stopped, or a signal handler may have interrupted it."""
 
 
 class _Session:
@@ -34,6 +34,7 @@ class _Session:
 
     @property
     def is_full(self) -> bool:
+        """Whether another sequence number would push an unfinished write out of the window."""
         return self.last + 1 - WINDOW in self.unfinished
 
 
@@ -49,7 +50,8 @@ class Sessions:
         self._slots = Slots(timing, _WRITES, "writes")
         self._sessions: list[_Session] = []
         self._registration = Event[None](), -math.inf
-        """The end of the latest registration, and until when others wait for it."""
+        """An event that is set when the latest registration ends, and the time until which others wait for that. They
+        are one attribute, so that another thread never sees only one of them changed."""
 
     def write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> Awaitable[_T]:
         """Send a write in a session.
@@ -64,15 +66,22 @@ class Sessions:
     async def _write(self, send: Callable[[int, int, float], Awaitable[_T]], timeout: float) -> _T:
         seconds = self._timing.seconds
         end = seconds() + timeout
-        while (left := end - seconds()) > 0:
-            if (session := self._with_room()) is None:
+        while True:
+            left = end - seconds()
+            if not left > 0:
+                raise DeadlineExceeded("the wait for other writes of this client", timeout)
+
+            session = self._session_with_room()
+            if session is None:
                 try:
                     await self._open(left)
                 except OutOfSpace:
-                    # Full disks accept no new session, but they accept a command that frees space: the way out.
+                    # A cluster with full disks registers no session, but accepts a command that frees space.
                     return await send(0, 0, end - seconds())
                 continue
-            sequence = session.last = next(session.sequences)
+
+            sequence = next(session.sequences)
+            session.last = sequence
             try:
                 session.unfinished.add(sequence)
                 return await send(session.number, sequence, left)
@@ -83,9 +92,8 @@ class Sessions:
                 pass  # the cluster's window is smaller than the default
             finally:
                 session.unfinished.discard(sequence)
-        raise DeadlineExceeded("the wait for other writes of this client", timeout)
 
-    def _with_room(self) -> _Session | None:
+    def _session_with_room(self) -> _Session | None:
         for each in self._sessions:
             if not each.is_full:
                 return each
@@ -94,15 +102,16 @@ class Sessions:
     async def _open(self, timeout: float) -> None:
         """Register a session, or wait for the write that does."""
         now = self._timing.seconds()
-        (ended, until) = self._registration
+        ended, until = self._registration
         if not ended.is_set and now < until:
             await wait(self._timing, min(timeout, until - now), ended)
             return
+
         ended = Event()
         try:
             self._registration = ended, now + _REGISTRATION_SECONDS
             self._sessions.append(_Session(await self._register(timeout)))
-        except OutcomeUnknown:  # only that of the registration: the write was not sent
+        except OutcomeUnknown:  # this concerns only the registration; the write was not sent
             raise DeadlineExceeded("the registration of a session", timeout) from None
         finally:
             ended.set()

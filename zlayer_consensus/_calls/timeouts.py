@@ -22,8 +22,11 @@ def check_timeout(seconds: object, *, is_wait: bool = False) -> None:
     :param is_wait: whether the call waits for a condition. It can then check that once, with a timeout of 0.
     :raises ValueError: unless it is a number of seconds above 0 and up to :data:`MAX_TIMEOUT`.
     """
-    if seconds is None or (is_wait and seconds == 0 and seconds is not False):
+    if seconds is None:
         return
+    if is_wait and seconds == 0 and seconds is not False:
+        return
+
     if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not 0 < seconds <= MAX_TIMEOUT:
         least = "from 0" if is_wait else "above 0 and"
         raise ValueError(f"a timeout must be a number of seconds {least} up to {MAX_TIMEOUT}, not {seconds!r}")

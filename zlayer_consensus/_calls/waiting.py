@@ -1,7 +1,8 @@
 """Waiting for time, for an event, or for a slot, with any driver.
 
-Threads and event loops may share these objects, and the others of the client. There is no lock, because Ctrl-C, a fork
-or a call from a signal handler could find it locked. Instead, each step is one atomic operation on a container.
+Several threads and event loops may share these objects, like all other objects of a client. They use no lock, because
+a lock could stay held after Ctrl-C or a fork, and a call from a signal handler could deadlock on it. Instead, each step
+is one atomic operation on a container.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ def reply_margin(timeout: float) -> float:
 
 
 class _Ticket:
+    """Stands for one caller that has a slot, or waits for one."""
+
     has_left = False
 
 
@@ -99,7 +102,8 @@ class Slots:
             else:
                 self._holders.add(ticket)
             return await work(timeout)
-        finally:  # not in a method: Ctrl-C can strike at the start of one, and the slot would be lost
+        finally:
+            # This is not a method of its own, because Ctrl-C can strike at the start of a call, and lose the slot.
             ticket.has_left = True
             self._holders.discard(ticket)
             if self._waiting:
@@ -108,7 +112,8 @@ class Slots:
 
     async def _wait(self, ticket: _Ticket, timeout: float) -> float:
         end = self._timing.seconds() + timeout
-        waiter = self._waiting[ticket] = self._timing.waiter()
+        waiter = self._timing.waiter()
+        self._waiting[ticket] = waiter
         self._admit()  # another thread may have left meanwhile
         await waiter.wait(timeout - reply_margin(timeout))
         if ticket not in self._holders:
@@ -122,6 +127,6 @@ class Slots:
             except KeyError:
                 return
             self._holders.add(ticket)
-            if ticket.has_left:  # in another thread, just now
+            if ticket.has_left:  # its caller, in another thread, has just given up
                 self._holders.discard(ticket)
             waiter.wake()

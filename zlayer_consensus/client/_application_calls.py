@@ -50,11 +50,12 @@ class ApplicationCalls:
         check_timeout(timeout, is_wait=True)
         if timeout == 0:
             return await true_at_once(self.query(query, stale=False, timeout=None))
+
         now = self._live.driver.seconds
-        known = b""
-        result = None
         data = self._types.client_query_codec.encode(query)
         end = now() + (timeout or math.inf)
+        known = b""
+        result = None
         try:
             while not result:
                 known, result = await self._decoded(query, self._live.next_result(data, known, end - now()))
@@ -63,7 +64,7 @@ class ApplicationCalls:
         return cast("_T", result)
 
     async def _next_result(self, query: Query[_T, Any], known: bytes, timeout: float | None) -> tuple[bytes, _T]:
-        """Return a result of a query whose digest is not ``known``, after its digest."""
+        """Wait for a result of a query whose digest is not ``known``; return the digest and the result."""
         self._cluster.check()
         check_timeout(timeout)
         data = self._types.client_query_codec.encode(query)
@@ -77,7 +78,10 @@ class ApplicationCalls:
         try:
             return await call
         except (DomainError, RequestRefused) as error:
-            own = for_python(self._types.own_refusal(error) if isinstance(error, DomainError) else error)
+            if isinstance(error, DomainError):
+                own = for_python(self._types.own_refusal(error))
+            else:
+                own = for_python(error)
             raise own from own.__cause__
 
 

@@ -39,15 +39,21 @@ class Caller:
         self._short_lease_slots = Slots(driver, _KEEPALIVES)
         self._long_lease_slots = Slots(driver, _KEEPALIVES)
         self._token = token
-        self._authorization()
+        self._authorization()  # checks the token
 
     def slots_for(self, request: Request) -> Slots | None:
-        """Return the slots of which a request needs one. Watches and waits must hold up no other call."""
+        """Return the slots of which a request needs one. Watches and waits need none: they would hold up others."""
         if request.stream is not None or request.is_wait:
             return None
-        if not request.silence:
-            return self.request_slots if request.call is None else self._call_slots
-        return self._short_lease_slots if request.silence < _SHORT_SILENCE else self._long_lease_slots
+
+        if request.silence:  # a keepalive
+            if request.silence < _SHORT_SILENCE:
+                return self._short_lease_slots
+            return self._long_lease_slots
+
+        if request.call is None:
+            return self.request_slots
+        return self._call_slots
 
     async def call(
         self,
@@ -75,7 +81,8 @@ class Caller:
         return await self.driver.exchange(Exchange(self.driver, url, request, headers, silence, timeout, on_chunk))
 
     def _authorization(self) -> dict[str, str]:
-        if not (token := self._token()):
+        token = self._token()
+        if not token:
             return {}
         if not _TOKEN.fullmatch(token):
             raise ValueError("a token has only printable ASCII characters, and no spaces or line breaks")

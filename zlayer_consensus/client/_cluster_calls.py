@@ -29,7 +29,7 @@ _INDEX_HEADER: Final = b"x-zlayer-index"
 
 
 class ClusterCalls:
-    """One client's way to its cluster, whichever application that runs.
+    """One client's calls for status and administration, which work with any application.
 
     :param timeout: the default timeout of each call, in seconds.
     :param check: raises ``RuntimeError`` if the caller's thread may not use the driver.
@@ -91,8 +91,14 @@ class ClusterCalls:
         """Add a node."""
         check_member(member, is_new=True)
         check_role(role)
-        body: dict[str, Any] = {"name" if isinstance(member, str) else "id": member}
-        body |= {"peer_address": peer_address, "client_address": client_address, "role": role, "wait": wait}
+        identifier = "name" if isinstance(member, str) else "id"
+        body = {
+            identifier: member,
+            "peer_address": peer_address,
+            "client_address": client_address,
+            "role": role,
+            "wait": wait,
+        }
         return await self._post("/v1/members", body, timeout, _MEMBERSHIP, catches_up=wait)
 
     async def promote_member(self, member: int | str, *, timeout: float | None) -> MembershipStatus:
@@ -132,8 +138,12 @@ class ClusterCalls:
         driver = self.connection.caller.driver
         delays = retry_delays()
         end = math.inf if timeout is None else driver.seconds() + timeout
+
         while True:
-            seconds = min(self.timeout, end - driver.seconds()) if timeout else self.timeout
+            seconds = self.timeout
+            if timeout:
+                seconds = min(seconds, end - driver.seconds())
+
             failure = None
             try:
                 status = await self.connection.send(STATUS, seconds, Retry.NEVER, json_as(Status))
@@ -145,12 +155,13 @@ class ClusterCalls:
                 if status.leader_id is not None:
                     return status.leader_id
                 self.connection.try_another()  # this one may be cut off
+
             await waiting.wait(driver, min(next(delays), end - driver.seconds()), driver.closed)
             if driver.seconds() >= end:
                 raise DeadlineExceeded("waiting for a leader", timeout or 0) from failure
 
     async def snapshot(self, node_id: int | None = None, *, timeout: float | None = None) -> LogPosition:
-        """Make one member take a snapshot, unless it is another than ``node_id``; return the position."""
+        """Make one member take a snapshot; return its position. With ``node_id``, any other member refuses."""
         body = json.dumps({} if node_id is None else {"id": node_id}).encode()
         request = self._with_progress(Request("POST", "/v1/snapshot", body, JSON, is_long=True), timeout)
         return await self.send(request, timeout, Retry.NEVER, json_field("snapshot", LogPosition))
@@ -202,7 +213,9 @@ class ClusterCalls:
 
     def _long_timeout(self, timeout: float | None) -> float:
         """Return the ``long_timeout`` of a request whose time grows with the data."""
-        return max(LONGEST_WAIT, self.timeout) if timeout is None else 0.0
+        if timeout is not None:
+            return 0.0
+        return max(LONGEST_WAIT, self.timeout)
 
     def _with_progress(self, request: Request, timeout: float | None) -> Request:
         """Return a request that waits for a snapshot, and asks the member to report its progress."""
@@ -242,7 +255,8 @@ class ClusterCalls:
         :param catches_up: whether the node waits until a member has caught up.
         """
         body = b"" if value is None else json.dumps(value).encode()
-        request = Request(method, path + _query(**(options or {})), body, JSON, waits=True, is_long=True)
+        target = path + _query(**(options or {}))
+        request = Request(method, target, body, JSON, waits=True, is_long=True)
         if catches_up:
             request = request._replace(long_timeout=self._long_timeout(timeout))
         return await self.send(request, timeout, Retry.UNLESS_DONE, parse)

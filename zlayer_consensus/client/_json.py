@@ -49,7 +49,7 @@ class JsonClient(ClusterClient):
         return await self._cluster.send(request, None, Retry.ALWAYS, json_as(kind))
 
     async def post(self, path: str, body: object, kind: type[_T], is_repeatable: bool = False) -> _T:
-        """Send JSON, and return that of the response as a ``kind``. Unless repeatable, it takes effect at most once."""
+        """Send JSON, and return the response as a ``kind``. Unless it is repeatable, it takes effect at most once."""
         request = Request("POST", path, json.dumps(body).encode(), JSON, waits=True, is_long=True)
         retry = Retry.ALWAYS if is_repeatable else Retry.UNLESS_DONE
         return await self._cluster.send(request, None, retry, json_as(kind))

@@ -1,8 +1,14 @@
-"""Waits for the results of live queries. Those of an event loop share two connections; a thread has one of its own.
+"""Waits for the results of live queries.
 
-Sharing needs a set of waits at one member. Behind a balancer, the next request may reach another one, so there each
-request has one wait, and depends on no earlier request. A member that gets it again goes on with the same wait, so an
-evaluation may take longer than a poll.
+A *wait* asks a member for the next result of one query. The member keeps waits in *sets*. The client *polls* a set: it
+makes a call that the member holds until there are replies, or for a few seconds.
+
+All waits of an event loop share one set, and two connections: one to add and cancel waits, and one to poll. A thread
+has a set and a connection of its own.
+
+Behind a balancer, the next request may reach another member, which does not have the set. So there each request has a
+single wait, and depends on no earlier request. A member that gets the same request again continues the same wait, so
+the evaluation of a query may take longer than one poll.
 """
 
 from __future__ import annotations
@@ -38,24 +44,31 @@ from ._members import Members
 _ROUND_SECONDS: Final = 30.0
 """The timeout of each call. It leaves time to try several silent members."""
 _PAUSE_SECONDS: Final = 0.5
-_MOMENT_SECONDS: Final = 0.05
+"""The pause before a failed call is repeated."""
+_HEAD_START_SECONDS: Final = 0.05
+"""A call ends up to this much earlier than the waits that it adds, so that they can get its error."""
 _MANY_LOSSES: Final = 5
-"""If so many sets in a row are lost, the members have no room for them."""
+"""If this many sets in a row are lost, the members probably have no room for them."""
 _WARNING_SECONDS: Final = 600.0
+"""The minimum time between two warnings."""
 _REQUEST_BYTES: Final = 32 << 10
 _RECENT_SETS: Final = 8
-_MOVES, _MOVES_SECONDS = 3, 60.0
-"""An address is that of a balancer while it has led to another member so often in that time. A failover is one move."""
+_MOVES: Final = 3
+"""The client assumes a balancer if the member behind an address has changed this often within ``_MOVES_SECONDS``.
+A failover is only one such change."""
+_MOVES_SECONDS: Final = 60.0
 _BALANCED_WAITS: Final = 200
-"""So many waits at a time have a connection to a balancer. With its defaults, nginx passes on 256."""
+"""The maximum number of waits that have a connection to a balancer. With its defaults, nginx passes on 256."""
 _LEADING_TRIES: Final = 8
-"""A call for the leading release is repeated so often, since a balancer may pass it to another member each time."""
-_SHORTEST_STAY, _LONGEST_STAY = 1.0, 30.0
-"""For so many seconds after it has not reached the leading release, the client accepts any. They double each time."""
+"""How often a call for the leading release is repeated. A balancer may pass it to another member each time."""
+_SHORTEST_FALLBACK: Final = 1.0
+"""If the client cannot reach the leading release, it accepts any release for this many seconds. The time doubles with
+each further failure."""
+_LONGEST_FALLBACK: Final = 30.0
 
 
 class _Results(NamedTuple):
-    """The result of a call, after the URL and the id of the member that has sent it."""
+    """The result of a call, with the URL (``member``) and the id (``node``) of the member that has sent it."""
 
     member: str
     node: bytes
@@ -72,17 +85,19 @@ class LiveQueries:
         self._calls = calls
         self._sets: WeakValueDictionary[Loop, _Set] = WeakValueDictionary()
         self._recent: deque[_Set] = deque(maxlen=_RECENT_SETS)
-        """Keeps sets between two waits. Otherwise each result of a loop would leave one at the member for a while."""
+        """Keeps sets alive while they have no wait. Otherwise, a loop over results would create a set for each result,
+        and each would stay at the member for a while."""
         self._member = ""
         """Where new sets go; empty until it is chosen."""
-        self._stays_until = -math.inf
-        self._stay_seconds = _SHORTEST_STAY
+        self._fallback_until = -math.inf
+        """Until this time, the client accepts any release, and does not look for the leading one."""
+        self._fallback_seconds = _SHORTEST_FALLBACK
         self._losses = 0
         self._warn_at = -math.inf
         self._nodes: dict[str, bytes] = {}
         """By URL, the id of the member that has responded last."""
         self._moves = deque([-math.inf] * _MOVES, _MOVES)
-        """When that has last changed."""
+        """The latest times at which another member has responded at the same URL."""
         self._slots = Slots(self.driver, _BALANCED_WAITS, "live queries")
 
     @property
@@ -100,9 +115,11 @@ class LiveQueries:
         end = driver.seconds() + limit
         cause = None
         single = Wait(RANDOM_NUMBERS + randbits(62), query, known)
+
         while not driver.closed.is_set:
             try:
-                if (result := await self._attempt(single, end)) is not None:
+                result = await self._attempt(single, end)
+                if result is not None:
                     return result
                 cause = None
                 if end - driver.seconds() <= 2 * reply_margin(limit):  # the node has used all that it was given
@@ -114,26 +131,34 @@ class LiveQueries:
                 if end - driver.seconds() <= _PAUSE_SECONDS + reply_margin(limit):
                     break
                 await self.pause(error)
-        raise (ClientClosed() if driver.closed.is_set else DeadlineExceeded(WAITING_FOR_RESULT, limit)) from cause
+
+        if driver.closed.is_set:
+            raise ClientClosed from cause
+        raise DeadlineExceeded(WAITING_FOR_RESULT, limit) from cause
 
     async def _attempt(self, single: Wait, end: float) -> LiveResult | None:
-        if (loop := self.driver.loop()) is None:
+        loop = self.driver.loop()
+        if loop is None:
             reply = await self._wait_alone(single, end)
         elif self.is_balanced:
             reply = await self._wait_in_turn(single, end)
         else:
-            if (own := self._sets.get(loop)) is None:
-                own = self._sets[loop] = _Set(self, loop)
-                self._recent.append(own)
-            reply = await own.wait(single.query, single.known, end)
+            shared = self._sets.get(loop)
+            if shared is None:
+                shared = _Set(self, loop)
+                self._sets[loop] = shared
+                self._recent.append(shared)
+            reply = await shared.wait(single.query, single.known, end)
+
         if reply is None:
             return None
         if reply.status != RESULT:
-            raise CallResponse.of(Reply(0, reply.status, reply.data, 0), ()).error() or InternalError()
+            response = CallResponse.of(Reply(0, reply.status, reply.data, 0), ())
+            raise response.error() or InternalError()
         return LiveResult(reply.digest, reply.data)
 
     async def _wait_in_turn(self, own: Wait, end: float) -> WaitReply | None:
-        """Wait for the time of one poll, as soon as there is a connection to the balancer for that."""
+        """Wait for a free connection to the balancer, and then send one poll with only this wait."""
         since = self.driver.seconds()
 
         async def poll(_seconds: float) -> WaitReply | None:
@@ -148,31 +173,34 @@ class LiveQueries:
         return await self._slots.run(poll, end - since)
 
     async def _wait_alone(self, own: Wait, end: float) -> WaitReply | None:
-        """Wait in a set of its own. It outlasts a poll, because a new wait would start a slow evaluation over."""
+        """Wait in a set with only this wait. The set is polled again, as a new one would restart a slow evaluation."""
         results = await self.send(Changes(b"", 0, [own], []), "", end)
-        while results.set_id and not results.replies and not self.is_balanced and self._left(end) > _PAUSE_SECONDS:
+        while results.set_id and not results.replies:
+            if self.is_balanced or self._left(end) <= _PAUSE_SECONDS:
+                break
             results = await self.send(Changes(results.set_id, 0, [], []), results.member, end)
         return results.replies[0] if results.replies else None
 
     def _left(self, end: float) -> float:
+        """Return the timeout for the next call."""
         return min(end - self.driver.seconds(), _ROUND_SECONDS)
 
     async def send(self, changes: Changes, member: str, end: float) -> _Results:
         """Send a call: if possible to the member that has its set, or else to the one that is chosen for new sets."""
         if not member:
-            member = self._member = self._member or await self._members.choose(self._left(end))
+            member = self._member or await self._members.choose(self._left(end))
+            self._member = member
+
         results = None
         try:
             results = await self._watch(encode_changes(changes), member, end)
         finally:
             if results is None or results.member not in (member, self._member):
                 self._member = ""
-        # A proxy may remove the member's id. Then a lost set is the only sign of a move.
-        is_lost = bool(changes.set_id) and not results.set_id and results.member == member
-        if self._nodes.setdefault(results.member, results.node) != results.node or (is_lost and not results.node):
-            self._nodes[results.member] = results.node
-            self._moves.append(self.driver.seconds())
-            self._stays_until = -math.inf  # or the results of two releases would alternate
+
+        self._detect_move(changes, member, results)
+
+        # Behind a balancer, it is normal that an existing set is not found.
         if not results.set_id and not (changes.set_id and self.is_balanced):
             self._losses += 1
             if self._losses >= _MANY_LOSSES:
@@ -181,22 +209,38 @@ class LiveQueries:
             self._losses = 0
         return results
 
+    def _detect_move(self, changes: Changes, member: str, results: _Results) -> None:
+        """Record it if another member than before has responded at the same URL."""
+        has_other_id = self._nodes.setdefault(results.member, results.node) != results.node
+        # A proxy may remove the member's id. Then a lost set is the only sign of a move.
+        is_lost = bool(changes.set_id) and not results.set_id and results.member == member
+        if has_other_id or (is_lost and not results.node):
+            self._nodes[results.member] = results.node
+            self._moves.append(self.driver.seconds())
+            self._fallback_until = -math.inf  # otherwise the results of two releases would alternate
+
     async def _watch(self, data: bytes, member: str, end: float) -> _Results:
         """Send a call to the leading release. If this client cannot reach that, the member serves it like a query."""
         seconds = self.driver.seconds
-        if seconds() >= self._stays_until:
-            if results := await self._watch_leading(data, member, end):
+        if seconds() >= self._fallback_until:
+            results = await self._watch_leading(data, member, end)
+            if results is not None:
                 return results
+
             until = seconds() + min(_PAUSE_SECONDS, self._left(end) / 4)
             for _ in range(_LEADING_TRIES):
-                if found := await self._members.find_leading_release(self._left(end) / 4):
-                    member = self._member = found
-                if results := await self._watch_leading(data, member, end):
+                found = await self._members.find_leading_release(self._left(end) / 4)
+                if found:
+                    member = found
+                    self._member = found
+                results = await self._watch_leading(data, member, end)
+                if results is not None:
                     return results
                 if seconds() >= until:
                     break
-            self._stays_until = seconds() + self._stay_seconds
-            self._stay_seconds = min(2 * self._stay_seconds, _LONGEST_STAY)
+
+            self._fallback_until = seconds() + self._fallback_seconds
+            self._fallback_seconds = min(2 * self._fallback_seconds, _LONGEST_FALLBACK)
         return await self._calls.watch(data, member, "any", self._left(end), _parse)
 
     async def _watch_leading(self, data: bytes, member: str, end: float) -> _Results | None:
@@ -206,7 +250,7 @@ class LiveQueries:
             if error.reason != OTHER_RELEASE:
                 raise
             return None
-        self._stay_seconds = _SHORTEST_STAY
+        self._fallback_seconds = _SHORTEST_FALLBACK
         return results
 
     async def pause(self, reason: object, end: float = math.inf) -> None:
@@ -215,7 +259,8 @@ class LiveQueries:
         await wait(self.driver, max(0.0, min(_PAUSE_SECONDS, self._left(end))), self.driver.closed)
 
     def _warn(self, text: str) -> None:
-        if (now := self.driver.seconds()) >= self._warn_at:
+        now = self.driver.seconds()
+        if now >= self._warn_at:
             self._warn_at = now + _WARNING_SECONDS
             self.driver.warn(text)
 
@@ -256,30 +301,36 @@ class _Set:
         """Return the reply to a new wait, or None if there is none in time, or the set is given up."""
         driver = self._client.driver
         number = next(self._numbers)
-        own = self._waits[number] = _Waiting(Wait(number, query, known), end, Event())
+        own = _Waiting(Wait(number, query, known), end, Event())
+        self._waits[number] = own
         self._unsent[number] = None
         try:
-            self._go_on()
+            self._start_due_calls()
             await wait(driver, max(0.0, end - driver.seconds()), own.ended, driver.closed)
         finally:
             if number in self._waits and number not in self._unsent:
                 self._cancelled.append(number)
             self._end(number, None)
-            self._go_on()
-        if isinstance(outcome := own.ended.value or self._error, Exception):
+            self._start_due_calls()
+
+        outcome = own.ended.value or self._error
+        if isinstance(outcome, Exception):
             raise outcome.with_traceback(None)
         return outcome
 
     def _end(self, number: int, outcome: WaitReply | Exception | None) -> None:
-        if (found := self._waits.pop(number, None)) is not None:
+        found = self._waits.pop(number, None)
+        if found is not None:
             self._unsent.pop(number, None)
             found.ended.set(outcome)
 
-    def _go_on(self) -> None:
-        """Start the calls that are due. They run beside the callers, so that cancelling one affects no other."""
+    def _start_due_calls(self) -> None:
+        """Start the calls that are due. They belong to no caller, so that cancelling one wait affects no other."""
         if self._client.driver.closed.is_set:
             return
-        if not self._is_changing and (self._unsent or (self._id and self._cancelled)):
+
+        has_changes = self._unsent or (self._id and self._cancelled)
+        if has_changes and not self._is_changing:
             self._is_changing = True
             self._loop.spawn(self._change(), self._changed)
         if self._id and self._waits and self._id not in self._polled:
@@ -288,14 +339,15 @@ class _Set:
 
     def _changed(self) -> None:
         self._is_changing = False
-        self._go_on()
+        self._start_due_calls()
 
     def _poll_ended(self, set_id: bytes) -> None:
         self._polled.discard(set_id)
-        self._go_on()
+        self._start_due_calls()
 
     async def _change(self) -> None:
-        added = list[_Waiting]()
+        """Send the next new waits and cancellations to the member."""
+        added: list[_Waiting] = []
         size = 0
         for number in list(islice(self._unsent, MAX_CHANGES)):
             size += len(self._waits[number].wait.query)
@@ -305,11 +357,13 @@ class _Set:
             del self._unsent[number]
         cancelled = self._cancelled[:MAX_CHANGES]
         self._cancelled = self._cancelled[MAX_CHANGES:]
+
         end = math.inf
         if added and (not self._id or len(added) == len(self._waits)):
-            # No other wait depends on the call. It ends first, so that its callers learn why it has failed.
+            # No other wait depends on the call. It ends before its waits, so that their callers learn why it failed.
             end = max(each.end for each in added)
-            end -= min(_MOMENT_SECONDS, (end - self._client.driver.seconds()) / 10)
+            end -= min(_HEAD_START_SECONDS, (end - self._client.driver.seconds()) / 10)
+
         if added or (self._id and cancelled):
             await self._call(Changes(self._id, None, [each.wait for each in added], cancelled), end)
 
@@ -322,26 +376,34 @@ class _Set:
         try:
             results = await self._client.send(changes, self._member, end)
             self._error = None
-        except Exception as error:  # also that of the function for the token
-            if isinstance(error, ConsensusError) and is_temporary(error):
-                self._error = error
-                if end - self._client.driver.seconds() > _PAUSE_SECONDS:
-                    await self._client.pause(error)
-                else:
-                    for each in changes.added:
-                        self._end(each.number, error)
-            else:
-                for number in [each.number for each in changes.added] or list(self._waits):
-                    self._end(number, error)
+        except Exception as error:  # the function that returns the token may raise anything
+            await self._failed(changes, end, error)
         finally:
-            if changes.set_id == self._id and results.set_id:
-                self._id = results.set_id
-                self._member = results.member
-                self._collected += len(results.replies)
-            elif changes.set_id == self._id:
-                self._start_over()
+            if changes.set_id == self._id:  # otherwise that set has been given up in the meantime
+                if results.set_id:
+                    self._id = results.set_id
+                    self._member = results.member
+                    self._collected += len(results.replies)
+                else:
+                    self._start_over()
+
         for reply in results.replies:
             self._end(reply.number, reply)
         if not self._id and self._client.is_balanced:
             for number in list(self._waits):
                 self._end(number, None)
+
+    async def _failed(self, changes: Changes, end: float, error: Exception) -> None:
+        """After a failed call, pause before the next one, or pass the error to the waits that it concerns."""
+        if not isinstance(error, ConsensusError) or not is_temporary(error):
+            added = [each.number for each in changes.added]
+            for number in added or list(self._waits):
+                self._end(number, error)
+            return
+
+        self._error = error
+        if end - self._client.driver.seconds() > _PAUSE_SECONDS:
+            await self._client.pause(error)
+        else:
+            for each in changes.added:
+                self._end(each.number, error)

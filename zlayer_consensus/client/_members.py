@@ -50,7 +50,7 @@ STATUS: Final = Request("GET", "/v1/status")
 _NOT_PASSED_ON: Final = frozenset({301, 302, 307, 308, 400, 401, 404, 405, 407, 411, 413, 414, 415, 421, 429, 431})
 """The statuses with which a proxy refuses a request itself. Others, such as 403 and 408, may replace a response."""
 _FAILED_MIDWAY: Final = frozenset({500, 502, 504})
-"""The statuses of errors that may have changed something, for those whose class this version does not know."""
+"""If this version does not know the class of an error, these statuses mean that it may have changed something."""
 _CLUSTER_ID_BYTES: Final = 16
 
 _T = TypeVar("_T")
@@ -74,7 +74,7 @@ class Members:
     A learned address can lead anywhere: ``127.0.0.1`` on the nodes' machine is not this one. So until the cluster's id
     is known, only the status is requested, and only from the given addresses. Every later request names the id.
 
-    :param cluster: has the addresses. The id is that of the caller.
+    :param cluster: has the addresses to choose from. The cluster's id is always taken from ``caller.cluster``.
     """
 
     def __init__(self, caller: Caller, cluster: KnownCluster) -> None:
@@ -89,18 +89,19 @@ class Members:
         self._probes: dict[tuple[str, float], Event[Response | PeerUnreachable]] = {}
         """Concurrent status requests with the same member and silence timeout share one HTTP request."""
         self._overloaded: tuple[Overloaded, float] | None = None
-        """The latest such refusal of a command, and its time."""
+        """The latest refusal of a command because of an overload, and its time."""
         self._discover = cluster.settings.discover
         self._discovered_at = -math.inf
 
     def only(self, address: str) -> Members:
-        """Return a choice of just one member, with the same connections."""
+        """Return an instance that knows just one member, and uses the same connections."""
         settings = attrs.evolve(self._cluster.settings, addresses=(address,), discover=False)
         return Members(self.caller, KnownCluster(settings))
 
     def use(self, cluster: KnownCluster) -> None:
         """Share the knowledge of another client with the same settings. Call this before the first request."""
-        self._cluster = self.caller.cluster = cluster
+        self._cluster = cluster
+        self.caller.cluster = cluster
 
     async def choose(self, timeout: float) -> str:
         """Return a member for live queries: a random one that is ready, so that they do not gather at the leader."""
@@ -109,21 +110,34 @@ class Members:
         if self._discover and not cluster.learned:
             await self.send(STATUS, timeout, Retry.ALWAYS, lambda _: None)
         limit = min(_CHOICE_SECONDS, (end - self._driver.seconds()) / 4)
-        if self._discover and not cluster.learned:  # that may go on in the background
+        if self._discover and not cluster.learned:  # that request may have left the discovery to the background
             await self._discover_leader(limit, limit)
-        usual, *_ = known = self._order()
-        # The time is random enough, and keeps a simulation repeatable.
-        chosen = Random(self._driver.seconds()).choice([each for each in known if each in cluster.learned] or [usual])
+
+        known = self._order()
+        usual = known[0]
+        candidates = [each for each in known if each in cluster.learned] or [usual]
+        # The time is random enough as a seed, and keeps a simulation repeatable.
+        chosen = Random(self._driver.seconds()).choice(candidates)
+        if chosen == usual:
+            return usual
+
         with suppress(PeerUnreachable, *MALFORMED):  # this client may be unable to reach a learned address
-            if chosen != usual and (await self._status(chosen, limit))["ready"]:
+            status = await self._status(chosen, limit)
+            if status["ready"]:
                 return chosen
         return usual
 
     async def find_leading_release(self, timeout: float) -> str:
-        """Return a member that this client reaches, and whose release leads; an empty string if it has no choice."""
-        # It has often just been restarted, so members that were silent count, too.
+        """Return a reachable member that runs the leading release.
+
+        The result is an empty string if there is none, or if the client knows only one member.
+        """
+        # Such a member has often just been restarted, so members that were silent count, too.
         known = dict.fromkeys([*self._order(), *self._silent])
-        for url in known if len(known) > 1 else ():
+        if len(known) <= 1:
+            return ""
+
+        for url in known:
             with suppress(PeerUnreachable, *MALFORMED):
                 status = await self._status(url, min(_CHOICE_SECONDS, timeout / len(known)))
                 # A member that is cut off has not learned which release leads now.
@@ -149,7 +163,8 @@ class Members:
         """
         if not timeout > 0:
             raise DeadlineExceeded("the call", timeout)
-        if (slots := self.caller.slots_for(request)) is None:
+        slots = self.caller.slots_for(request)
+        if slots is None:
             return await self._send(request, timeout, retry, parse, on_chunk)
         return await slots.run(lambda left: self._send(request, left, retry, parse, on_chunk), timeout)
 
@@ -166,25 +181,29 @@ class Members:
         last_start = end - reply_margin(timeout)
         attempts = _Attempts(retry, request.silence or self._silence)
         tried: set[str] = set()
+
         while True:
             if self._driver.closed.is_set:
                 raise attempts.error(ClientClosed())
+
+            # Choose a member, or else pause or give up.
             started = self._driver.seconds()
             url = self._next_member(request.member, tried)
-            if not url and attempts.foreign.issuperset(self._cluster.given):
+            if not url and attempts.of_other_clusters.issuperset(self._cluster.given):
                 raise attempts.error(WrongCluster(self.caller.cluster.id))
-            if (refusal := self._overload_for(request, attempts, end)) is not None:
-                raise refusal
-            if not url and retry is not Retry.NEVER and last_start - started > (pause := attempts.next_pause()):
-                await wait(self._driver, pause, self._driver.closed)
-                tried.clear()
-                continue
+            overload = self._overload_for(request, attempts, end)
+            if overload is not None:
+                raise overload
+            if not url and retry is not Retry.NEVER:
+                pause = attempts.next_pause()
+                if last_start - started > pause:
+                    await wait(self._driver, pause, self._driver.closed)
+                    tried.clear()
+                    continue
             if not url or started >= last_start:
-                failure = attempts.error()
-                if isinstance(failure, DeadlineExceeded) and retry is not Retry.NEVER:
-                    # A member knows only the time that was left for the last attempt.
-                    raise DeadlineExceeded(failure.operation, timeout)
-                raise failure
+                raise attempts.final_error(timeout)
+
+            # Make one attempt.
             tried.add(url)
             silence = attempts.silence
             extended = attempts.extended
@@ -192,8 +211,10 @@ class Members:
                 attempts.silence = timeout  # no later attempt needs the time
             try:
                 response = await self._attempt(url, request, attempts, end, on_chunk)
-                response.member = request.member and url
-                results = [_parsed(url, response, parse)] if response.status < 300 else []
+                response.member = url if request.member else ""
+                has_succeeded = response.status < 300
+                if has_succeeded:
+                    result = _parsed(url, response, parse)
             except ResponseTruncated:
                 raise
             except DeadlineExceeded as error:
@@ -203,28 +224,38 @@ class Members:
                 attempts.unreachable(url, error)
                 continue
             finally:
-                # If the cluster is merely slow, the next attempt needs more time than this one had. But to double an
-                # extended one could give all that is left to a member that hangs.
+                # If the cluster is merely slow, the next attempt needs more time than this one had. But the time of an
+                # extended attempt is not doubled, because that could give all that is left to a member that hangs.
                 now = self._driver.seconds()
-                allowed = max(request.silence or SILENCE_TIMEOUT, 2 * (now - started))
-                attempts.silence = max(attempts.silence, 0.0 if extended else allowed)
+                next_silence = max(request.silence or SILENCE_TIMEOUT, 2 * (now - started))
+                if not extended:
+                    attempts.silence = max(attempts.silence, next_silence)
                 attempts.extended = 0.0
+
+            # The member has responded. If it could serve the request, later ones may go there, too.
             self._silent.pop(url, None)
             if response.status not in RETRY_STATUSES:
                 # Another request may have found the leader meanwhile.
                 if self._cluster.current in tried or self._cluster.current in self._silent:
                     self._cluster.current = url
                 interval = _IDLE_DISCOVERY_INTERVAL if request.is_wait else _DISCOVERY_INTERVAL
-                if self._discover and self.caller.cluster.id and now >= self._discovered_at + interval:
-                    await self._follow(end - now, now - started)
-            if results:
+                is_discovery_due = now >= self._discovered_at + interval
+                if self._discover and self.caller.cluster.id and is_discovery_due:
+                    await self._follow_leader(end - now, now - started)
+
+            if has_succeeded:
+                # The time that an ordinary call took shows how slow the cluster is at present.
                 if request.waits and not (request.is_long or request.silence or request.is_wait):
-                    # The time of a query is also that of its work, during which its node is not silent.
                     is_query = request.call is not None and request.call[0] is not CallKind.COMMAND
-                    self._silence = min(allowed, silence) if is_query else allowed
-                return results[0]
-            self._refused(url, request, answer := attempts.refused(url, response))
-            if isinstance(answer, Overloaded) and request.call_timeout:
+                    if is_query:  # its time includes its own work, so it may only lower the timeout
+                        self._silence = min(next_silence, silence)
+                    else:
+                        self._silence = next_silence
+                return result  # type: ignore[possibly-undefined]  # it is set whenever has_succeeded is true
+
+            refusal = attempts.refused(url, response)
+            self._refused(url, request, refusal)
+            if isinstance(refusal, Overloaded) and request.call_timeout:
                 attempts.extend(extended, end - now)
 
     def _overload_for(self, request: Request, attempts: _Attempts, end: float) -> Overloaded | None:
@@ -234,10 +265,14 @@ class Members:
         """
         if self._overloaded is None or not request.call_timeout or attempts.is_in_doubt:
             return None
+
         error, refused_at = self._overloaded
         is_late = end - self._driver.seconds() < min(SILENCE_TIMEOUT, request.call_timeout / 3)
-        # The refusal may be that of another command, for whose slot this one has waited.
-        return Overloaded(error.queue, error.limit) if is_late and refused_at >= end - request.call_timeout else None
+        # Any refusal since this call started counts. It may be that of another command, for whose slot it has waited.
+        is_recent = refused_at >= end - request.call_timeout
+        if is_late and is_recent:
+            return Overloaded(error.queue, error.limit)
+        return None
 
     async def _attempt(
         self, url: str, request: Request, attempts: _Attempts, end: float, on_chunk: Callable[[bytes], object] | None
@@ -253,11 +288,17 @@ class Members:
             if request.needs_cluster and not self.caller.cluster.id:
                 raise PeerUnreachable(url, "the node belongs to no cluster yet", sent=False)
             silence = math.inf if request.is_long else max(silence, 2 * SILENCE_TIMEOUT)
+
         attempts.is_probing = False
         left = max(0.0, end - self._driver.seconds())
         if request.call is not None:
             return await self._batches.call(url, request, silence, left)
-        silence, left = (request.long_timeout, math.inf) if request.long_timeout else (min(silence, left), left)
+
+        if request.long_timeout:
+            silence = request.long_timeout
+            left = math.inf
+        else:
+            silence = min(silence, left)
         return await self.caller.call(url, request.limited(silence), silence, left, on_chunk)
 
     async def _probe(self, url: str, silence: float, timeout: float) -> Response:
@@ -265,7 +306,11 @@ class Members:
         key = (url, silence)
         limit = min(silence, timeout)
         end = self._driver.seconds() + limit
-        while (other := self._probes.get(key)) is not None:
+
+        while True:
+            other = self._probes.get(key)
+            if other is None:
+                break
             await wait(self._driver, end - self._driver.seconds(), other)
             if isinstance(other.value, Response):
                 return other.value
@@ -276,13 +321,16 @@ class Members:
             if not other.is_set:
                 raise PeerUnreachable(url, f"no response within {round(limit, 1):g} s", sent=False)
             timeout = end - self._driver.seconds()
-        own = self._probes[key] = Event()
+
+        own: Event[Response | PeerUnreachable] = Event()
+        self._probes[key] = own
         outcome: Response | PeerUnreachable | None = None
         try:
             outcome = self._identify(url, await self.caller.call(url, STATUS, silence, timeout))
             return outcome
         except PeerUnreachable as error:
-            if timeout >= silence or self._driver.seconds() < end:  # otherwise the others have more time
+            # Share the error with the callers that wait, unless it came only from this caller's shorter timeout.
+            if timeout >= silence or self._driver.seconds() < end:
                 outcome = error
             raise
         finally:
@@ -310,17 +358,19 @@ class Members:
         """Return the best member that has not been tried, or an empty string."""
         if not (tried or self._silent):
             return first or self._cluster.current
-        return next((each for each in self._order(first) if each not in tried), "")
+        for url in self._order(first):
+            if url not in tried:
+                return url
+        return ""
 
     def _order(self, first: str = "") -> list[str]:
         """Return the members to ask, the best one first."""
         now = self._driver.seconds()
-        known = list(
-            dict.fromkeys(
-                (first or self._cluster.current, self._cluster.current, *self._cluster.given, *self._cluster.learned)
-            )
-        )
-        return [each for each in known if self._silent.get(each, now) <= now] or known
+        cluster = self._cluster
+        with_duplicates = [first or cluster.current, cluster.current, *cluster.given, *cluster.learned]
+        known = list(dict.fromkeys(with_duplicates))
+        not_avoided = [each for each in known if self._silent.get(each, now) <= now]
+        return not_avoided or known
 
     def _refused(self, url: str, request: Request, error: ConsensusError) -> None:
         """Note an overload, avoid nodes of other clusters, and switch to the leader that a node has named."""
@@ -334,7 +384,7 @@ class Members:
 
     # The leader
 
-    async def _follow(self, left: float, took: float) -> None:
+    async def _follow_leader(self, left: float, took: float) -> None:
         """Find the leader. Every member forwards requests to it, so this must not hold up a call for long.
 
         :param left: the seconds until the timeout of the call that has just got a response.
@@ -343,21 +393,25 @@ class Members:
         self._discovered_at = self._driver.seconds()
         if self._driver.background is not None:
             self._driver.background.spawn(self._discover_leader(SILENCE_TIMEOUT, SILENCE_TIMEOUT), lambda: None)
-        else:  # a new connection with TLS needs four round trips
-            await self._discover_leader(min(SILENCE_TIMEOUT, left / 3), min(0.1 + 4 * took, SILENCE_TIMEOUT, left / 3))
+        else:
+            timeout = min(SILENCE_TIMEOUT, left / 3)
+            leader_timeout = min(0.1 + 4 * took, timeout)  # a new connection with TLS needs four round trips
+            await self._discover_leader(timeout, leader_timeout)
 
     async def _discover_leader(self, timeout: float, leader_timeout: float) -> None:
+        """Learn the members and the leader from the current member, and switch to the leader if it can be reached."""
         cluster = self._cluster
-        # No response, or one that comes from another kind of server.
+        # There may be no response, or one that comes from another kind of server.
         with suppress(PeerUnreachable, *MALFORMED):
             status = await self._status(cluster.current, timeout)
             found = [cluster.url(each["client_address"]) for each in status["members"] if each["client_address"]]
             cluster.learned = found or cluster.learned
             leader = cluster.url(status["leader_client_address"] or "")
             # The leader's advertised address may be unreachable from this client, so try it before switching.
-            is_other = leader in cluster.learned and leader != cluster.current
-            if is_other and (await self._status(leader, leader_timeout))["role"] == "leader":
-                cluster.current = leader
+            if leader in cluster.learned and leader != cluster.current:
+                leader_status = await self._status(leader, leader_timeout)
+                if leader_status["role"] == "leader":
+                    cluster.current = leader
 
     async def _status(self, url: str, timeout: float) -> Any:
         response = await self.caller.call(url, STATUS, timeout, timeout)
@@ -389,27 +443,27 @@ class _Attempts:
         self.silence = silence
         """Seconds of silence that end the next attempt."""
         self.extended = 0.0
-        """More seconds than that, for the one attempt that follows a refusal; otherwise 0."""
+        """A longer silence timeout for only the next attempt, after an overloaded leader has refused; otherwise 0."""
         self.is_probing = False
         """Whether the last attempt has only requested the status."""
-        self.foreign: set[str] = set()
+        self.of_other_clusters: set[str] = set()
         """The addresses that lead to another cluster."""
         self._retry = retry
         self._reasons: dict[str, str] = {}
         self._last: ConsensusError | None = None
         self._unknown_reason = ""
         """Why an attempt may have changed something; empty if none has."""
-        self.wait = 0.0
+        self._retry_after = 0.0
         """Seconds to wait, from the Retry-After header of an overloaded member."""
         self._delays: Iterator[float] | None = None
 
     def next_pause(self) -> float:
         """Return the seconds before all members are tried again."""
         self._delays = self._delays or retry_delays()
-        return max(next(self._delays), self.wait)
+        return max(next(self._delays), self._retry_after)
 
     def extend(self, refused: float, left: float) -> None:
-        """Give the next attempt more time, because an overloaded leader refuses one that is shorter than its queue.
+        """Give the next attempt more time. An overloaded leader refuses a command that would time out in its queue.
 
         :param refused: what :attr:`extended` was for the refused attempt.
         :param left: the seconds until the timeout. Half of them are kept for another member, in case this one hangs.
@@ -439,26 +493,33 @@ class _Attempts:
         if error is None:
             # This comes from a proxy or from another server.
             reason = f"the response had status {response.status}, and was not from a node"
-            unknown = PeerUnreachable(url, reason, response.status not in _NOT_PASSED_ON)
-            self.unreachable(url, unknown)
-            return unknown
+            failure = PeerUnreachable(url, reason, sent=response.status not in _NOT_PASSED_ON)
+            self.unreachable(url, failure)
+            return failure
+
         if isinstance(error, WrongCluster):
-            self.foreign.add(url)
+            self.of_other_clusters.add(url)
             self._reasons[url] = str(error)
             return error
+
         if isinstance(error, RequestRefused | NodeStopped | NodeRemoved) and response.status in (408, 503):
-            # A member that starts, stops, or has not got the whole request in time is as good as one that is down.
+            # A member that is starting or stopping, or has not got the whole request in time, counts as unreachable.
             self._reasons[url] = str(error)
         else:
             self._last = error
-        self.wait = response.retry_after if response.status == 429 else 0.0
+        self._retry_after = response.retry_after if response.status == 429 else 0.0
+
         if isinstance(error, DomainError | ResultUnavailable) and not isinstance(error, CommandRefused):
             # This is the command's result, whichever attempt has applied it.
             raise error
-        if error.may_have_happened or (isinstance(error, RequestRefused) and response.status in _FAILED_MIDWAY):
+
+        has_failed_midway = isinstance(error, RequestRefused) and response.status in _FAILED_MIDWAY
+        if error.may_have_happened or has_failed_midway:
             reason = error.reason if isinstance(error, OutcomeUnknown) else str(error)
             self._may_have_happened(reason or error.code)
-        if response.status not in RETRY_STATUSES or (response.status == 421 and not isinstance(error, NotLeader)):
+
+        is_misdirected = response.status == 421 and not isinstance(error, NotLeader)
+        if response.status not in RETRY_STATUSES or is_misdirected:
             raise self.error()
         return error
 
@@ -468,13 +529,24 @@ class _Attempts:
             if self._retry is Retry.UNLESS_DONE:
                 raise self.error()
 
+    def final_error(self, timeout: float) -> ConsensusError:
+        """Return the error of a request for which no member or no time is left."""
+        error = self.error()
+        if isinstance(error, DeadlineExceeded) and self._retry is not Retry.NEVER:
+            # Name the caller's timeout. The member knew only the time that was left for the last attempt.
+            return DeadlineExceeded(error.operation, timeout)
+        return error
+
     def error(self, cause: ConsensusError | None = None) -> ConsensusError:
         """Return the error with which the request fails.
 
         :param cause: why there is no further attempt, if that is more informative than the last error.
         """
         last = cause or self._last
-        if self._unknown_reason:
-            included = last is None or last.may_have_happened or self._unknown_reason.endswith(str(last))
-            return OutcomeUnknown(self._unknown_reason + ("" if included else f"; a repetition ended with: {last}"))
-        return last or ClusterUnreachable(self._reasons)
+        if not self._unknown_reason:
+            return last or ClusterUnreachable(self._reasons)
+
+        adds_nothing = last is None or last.may_have_happened or self._unknown_reason.endswith(str(last))
+        if adds_nothing:
+            return OutcomeUnknown(self._unknown_reason)
+        return OutcomeUnknown(f"{self._unknown_reason}; a repetition ended with: {last}")

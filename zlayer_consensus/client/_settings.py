@@ -75,7 +75,9 @@ def complete_settings(
         cluster_id = cluster_id or found.cluster_id
         tls = tls or found.tls
         token = token or found.token
-    return Settings(tuple(addresses), tls, token if callable(token) else _Token(token), discover, cluster_id)
+    if not callable(token):
+        token = _Token(token)
+    return Settings(tuple(addresses), tls, token, discover, cluster_id)
 
 
 def settings_from_environment() -> Settings:
@@ -112,10 +114,11 @@ def find_settings(
     key_file: str | None,
     token_file: str | None,
 ) -> Settings:
-    """Combine the options of ``zconsensus``. The others take precedence over the node's configuration file."""
+    """Combine the options of ``zconsensus``. They take precedence over the node's configuration file, ``config``."""
     addresses = [each.strip() for each in (endpoints or "").split(",") if each.strip()]
     if endpoints is not None and not addresses:  # the default may be another cluster
         raise ValueError("the list of endpoints is empty")
+
     tls = None
     has_identity = bool(token_file or certificate) or _TOKEN in os.environ
     if config is not None:
@@ -128,15 +131,31 @@ def find_settings(
         if not has_identity:
             token_file = node.token_file or None
     addresses = addresses or list(DEFAULT_ENDPOINTS)
-    if authority or crl or certificate or key_file or (tls is None and addresses[0].startswith("https://")):
-        from ..tls import ClientTls  # slow to import
 
-        configured = tls.files if tls else ("", "", "", "")
-        own = (certificate or "", key_file or "") if certificate or key_file else configured[1:3]
-        # The configured revocation list belongs to the configured CA, so it is not used with another one.
-        tls = ClientTls(authority or configured[0], *own, crl=crl or ("" if authority else configured[3]))
+    has_tls_options = authority or crl or certificate or key_file
+    if has_tls_options or (tls is None and addresses[0].startswith("https://")):
+        tls = _tls_with_options(tls, authority, crl, certificate, key_file)
+
     token = _Token(_token(token_file), token_file)
     return Settings(tuple(addresses), tls, token, not only_endpoints, cluster_id or "")
+
+
+def _tls_with_options(
+    configured: ClientTls | None, authority: str | None, crl: str | None, certificate: str | None, key_file: str | None
+) -> ClientTls:
+    """Return TLS settings with the files that the options name, and otherwise with those of the configuration."""
+    from ..tls import ClientTls  # slow to import
+
+    if configured:
+        configured_authority, configured_certificate, configured_key_file, configured_crl = configured.files
+        if not authority:
+            authority = configured_authority
+            # The configured revocation list belongs to the configured CA, so it is not used with another one.
+            crl = crl or configured_crl
+        if not certificate and not key_file:
+            certificate = configured_certificate
+            key_file = configured_key_file
+    return ClientTls(authority or "", certificate or "", key_file or "", crl=crl or "")
 
 
 class _Token:
@@ -165,16 +184,20 @@ def _token(path: str | None) -> str:
         source = _TOKEN
         text = os.environ.get(_TOKEN, "")
     elif names_variable(path):
-        if (content := read_variable(path)) is None:  # without the name, which may be the token itself
+        content = read_variable(path)
+        if content is None:  # the error does not show the name, which may be the token itself
             raise ValueError("the variable with the token is not set")
         source = path
         text = content.decode("latin-1")
     else:
+        source = path
         try:
             with open(path, "rb") as file:
-                source, text = path, file.read(4096).decode("latin-1")
-        except (FileNotFoundError, NotADirectoryError) as error:  # without the name, which may be the token itself
+                text = file.read(4096).decode("latin-1")
+        except (FileNotFoundError, NotADirectoryError) as error:
+            # The error does not show the path, which may be the token itself.
             raise ValueError(f"the token file cannot be read: {error.strerror}") from None
+
     words = text.split()[:1]  # the file has two during a token rotation
     if words and not (words[0].isascii() and words[0].isprintable()):
         raise ValueError(f"{source} has characters that no token can have")

@@ -15,7 +15,11 @@ _LONG_SECONDS: Final = 0.5
 
 
 class _LongWaits(dict["_Waiter", float]):
-    """The long waits of a loop, with their deadlines. Timers are costly, so only those that last get one."""
+    """The long waits of a loop that have no timer yet, with their deadlines.
+
+    Timers are costly, and most waits end long before their timeout. So one timer serves them all at first, and only the
+    waits that are still in progress when it fires get their own.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         loop.call_later(_LONG_SECONDS, self._start_timers, loop)
@@ -42,9 +46,12 @@ class _Waiter:
         if seconds <= _LONG_SECONDS:
             self.timer = loop.call_later(seconds, self.resume)
         elif seconds != math.inf:
-            if (long_waits := _long_waits.get(loop)) is None:
-                long_waits = _long_waits[loop] = _LongWaits(loop)
+            long_waits = _long_waits.get(loop)
+            if long_waits is None:
+                long_waits = _LongWaits(loop)
+                _long_waits[loop] = long_waits
             long_waits[self] = loop.time() + seconds
+
         try:
             await self._woken
         finally:
@@ -55,7 +62,10 @@ class _Waiter:
 
     def wake(self) -> None:
         try:
-            self.resume() if get_ident() == self._thread else self._loop.call_soon_threadsafe(self.resume)
+            if get_ident() == self._thread:
+                self.resume()
+            else:
+                self._loop.call_soon_threadsafe(self.resume)
         except RuntimeError:
             if not self._loop.is_closed():
                 raise
@@ -74,7 +84,7 @@ class AsyncioLoop(NamedTuple):
         """See :meth:`Loop.spawn`."""
         if self.loop.is_closed():  # an abandoned call is being collected
             work.close()
-        else:  # the task is referred to by the timer or the socket for which it waits
+        else:  # the task needs no reference here: the timer or the socket for which it waits keeps it alive
             self.loop.create_task(work).add_done_callback(lambda _: ended())
 
 

@@ -12,7 +12,7 @@ from ._sockets import Connection, SocketDriver
 
 _T = TypeVar("_T")
 _LONGEST_SECONDS: Final = 2_000_000
-"""``poll`` takes no longer time."""
+"""The longest wait. ``poll`` refuses a timeout that is much longer."""
 
 
 def run_blocking(call: Coroutine[Any, Any, _T]) -> _T:
@@ -54,8 +54,9 @@ class BlockingDriver(SocketDriver):
         seconds = min(seconds, _LONGEST_SECONDS)
         if hasattr(select, "poll"):  # select fails with descriptors from 1024 on
             poll = select.poll()
-            for each in connections:
-                poll.register(each.fileno(), select.POLLIN | (select.POLLOUT if write else 0))
+            events = (select.POLLIN | select.POLLOUT) if write else select.POLLIN
+            for connection in connections:
+                poll.register(connection.fileno(), events)
             poll.poll(1000 * seconds)
         else:  # with eventlet, and some Pythons of macOS
             select.select(connections, connections if write else (), (), seconds)

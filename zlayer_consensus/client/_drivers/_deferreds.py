@@ -1,4 +1,4 @@
-"""Waiting with Deferreds: on a clock, for an end that interrupts work, and only in the reactor's thread."""
+"""Helpers for Twisted clients: methods that return Deferreds, a signal for an end, and a check of the thread."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def deferred_method(
 
 
 class EndSignal:
-    """The end of a client, a watch, a lease or a lock. It happens once, with an error or in order."""
+    """The end of a client, a watch, a lease or a lock. It happens once, with or without an error."""
 
     def __init__(self) -> None:
         self.has_happened = False
@@ -39,12 +39,15 @@ class EndSignal:
 
     def happen(self, error: ConsensusError | None = None) -> None:
         """Call the subscribers in order, unless the end has happened already."""
-        if not self.has_happened:
-            self.has_happened = True
-            self.error = error
-            for key in list(self._callbacks):
-                if (callback := self._callbacks.pop(key, None)) is not None:
-                    callback()
+        if self.has_happened:
+            return
+        self.has_happened = True
+        self.error = error
+
+        for key in list(self._callbacks):
+            callback = self._callbacks.pop(key, None)  # an earlier one may have cancelled this subscription
+            if callback is not None:
+                callback()
 
     def subscribe(self, callback: Callable[[], object]) -> Callable[[], object]:
         """Call a function at the end, or at once after it; return a function that cancels the subscription."""
@@ -69,8 +72,11 @@ class EndSignal:
 
     def check(self) -> None:
         """After the end, raise its error, or ``CancelledError`` if it has none."""
-        if self.has_happened:
-            raise self.error.with_traceback(None) if self.error else CancelledError()
+        if not self.has_happened:
+            return
+        if self.error:
+            raise self.error.with_traceback(None)
+        raise CancelledError
 
     async def interrupt(self, work: Deferred[_T] | Coroutine[Any, Any, _T]) -> _T:
         """Wait for some work. At the end, cancel it, and raise as :meth:`check` does."""

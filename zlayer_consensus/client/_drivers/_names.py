@@ -35,10 +35,11 @@ class Names:
         """Return the last successful lookup of a host, or else the latest, which may be in progress."""
         lookup: Lookup = Event()
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with suppress(OSError):
+        with suppress(OSError):  # the host is a name, and not an IP address
             socket.inet_pton(family, host)
             lookup.set([(family, (host, 0))])
             return lookup
+
         latest = self._latest.get(host)
         if latest is None or (latest.is_set and self._seconds() >= self._due[host]):
             try:
@@ -46,7 +47,8 @@ class Names:
                 threading.Thread(target=self._look_up, args=(host, lookup), name="name lookup", daemon=True).start()
             except RuntimeError:  # no thread can be started, as in an atexit function of Python 3.12
                 self._look_up(host, lookup)
-            latest = self._latest[host] = lookup
+            self._latest[host] = lookup
+            latest = lookup
         return self._found.get(host, latest)
 
     def refresh_soon(self, host: str) -> None:
@@ -57,10 +59,10 @@ class Names:
     def _look_up(self, host: str, lookup: Lookup) -> None:
         try:
             found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        except Exception as error:  # of any kind: the lookup has to end
+        except Exception as error:  # whatever happens, the lookup has to end, because callers wait for it
             self._due[host] = self._seconds() + _RETRY_SECONDS
             lookup.set(getattr(error, "strerror", None) or str(error))
         else:
             self._due[host] = self._seconds() + _CACHE_SECONDS
-            lookup.set([(each[0], each[4]) for each in found])
+            lookup.set([(family, address) for family, _, _, _, address in found])
             self._found[host] = lookup

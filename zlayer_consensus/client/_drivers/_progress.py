@@ -27,7 +27,8 @@ class ProgressReader:
     def __init__(self, on_progress: Callable[[str], object]) -> None:
         self.last = ""
         self._on_progress = on_progress
-        self._incomplete = self._outcome = b""
+        self._incomplete = b""
+        self._outcome = b""
         self._following_bytes = 0
 
     @staticmethod
@@ -38,10 +39,12 @@ class ProgressReader:
     def feed(self, data: bytes) -> bytes:
         """Take a chunk of the body; return the part of it that follows the line of JSON."""
         while not self._outcome:
-            line, end, data = (self._incomplete + data).partition(b"\n")
-            self._incomplete = b"" if end else line[:_MAX_LINE_BYTES]
-            if not end:
+            line, newline, data = (self._incomplete + data).partition(b"\n")
+            if not newline:
+                self._incomplete = line[:_MAX_LINE_BYTES]
                 break
+            self._incomplete = b""
+
             if line.startswith(b"{"):
                 self._outcome = line
             else:
@@ -56,7 +59,8 @@ class ProgressReader:
         HTTP does not always show that: a proxy that uses version 1.0 takes a lost connection for the end of the body.
         """
         response = Response(200, {}, self._outcome)
-        if (error := response.error()) is not None:
+        error = response.error()
+        if error is not None:
             return Response(error.http_status, {}, self._outcome)
         with suppress(*MALFORMED):
             if json.loads(self._outcome).get("bytes", 0) == self._following_bytes:

@@ -17,7 +17,7 @@ from ...errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
 NOT_A_NODE: Final = "the response was not from a node"
 MALFORMED: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, struct.error)
-"""What code raises that reads data of another form than it expects."""
+"""The exceptions that a parser may raise if the data does not have the form that it expects."""
 
 _T = TypeVar("_T")
 Parse: TypeAlias = Callable[["Response"], _T]
@@ -59,8 +59,8 @@ class Response:
 
     def header(self, name: bytes) -> bytes:
         """Return the value of a header, whose name is given in lower case; an empty one if there is none."""
-        for each, value in self.headers.items():
-            if each.lower() == name:
+        for key, value in self.headers.items():
+            if key.lower() == name:
                 return value
         return b""
 
@@ -98,6 +98,7 @@ def _construct(code: str, attributes: dict[str, Any]) -> ConsensusError:
 
 @cache
 def _texts_of(code: str) -> list[str]:
+    """Return the names of those attributes of an error that are strings."""
     return [name for name, hint in get_type_hints(_KINDS[code].__init__).items() if hint is str]
 
 

@@ -56,7 +56,8 @@ def _reason_of(error: OSError) -> str:
 def _split(url: str) -> tuple[str, int, str, str]:
     """Return the host, the port, the ``Host`` header and the path of a base URL."""
     parts = urlsplit(url)
-    return parts.hostname or "", parts.port or (443 if parts.scheme == "https" else 80), parts.netloc, parts.path
+    default_port = 443 if parts.scheme == "https" else 80
+    return parts.hostname or "", parts.port or default_port, parts.netloc, parts.path
 
 
 _sockets: dict[socket.socket, object] = {}
@@ -64,13 +65,17 @@ _sockets: dict[socket.socket, object] = {}
 
 
 def _is_intact(handle: socket.socket) -> bool:
+    """Return whether the descriptor still belongs to the socket. The program may have closed it, and reused it."""
     return handle in _sockets and identity_of(handle.fileno()) == _sockets[handle]
 
 
 def _close(handle: socket.socket) -> None:
     """Close a socket, unless its descriptor is no longer its own. That sends nothing if another process has a copy."""
     if handle in _sockets:
-        handle.close() if _is_intact(handle) else handle.detach()
+        if _is_intact(handle):
+            handle.close()
+        else:
+            handle.detach()
         del _sockets[handle]
 
 
@@ -101,12 +106,14 @@ class Connection:
         self._socket.setblocking(False)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         limit_unsent_bytes(self._socket)
-        if (code := self._socket.connect_ex(address)) not in (0, errno.EINPROGRESS, errno.EAGAIN):
+        code = self._socket.connect_ex(address)
+        if code not in (0, errno.EINPROGRESS, errno.EAGAIN):
             raise OSError(code, "")
 
     def is_connected(self) -> bool:
         """Return whether connecting has succeeded; raise ``OSError`` if it has failed."""
-        if code := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        code = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code:
             raise OSError(code, "")
         with suppress(OSError):
             return bool(self._socket.getpeername())
@@ -114,8 +121,18 @@ class Connection:
 
     def is_usable(self) -> bool:
         """Return whether an idle connection can take a request, because the other side has not closed it."""
-        if not _is_intact(self._socket) or (self.tls is not None and self.tls.is_revoked):
+        if not _is_intact(self._socket):
             return False
+        if self.tls is not None and self.tls.is_revoked:
+            return False
+
+        try:
+            self._socket.recv(1)
+        except BlockingIOError:  # nothing has arrived, not even the end of the connection
+            return True
+        except ConnectionError:
+            return False
+        return False
         try:
             self._socket.recv(1)
         except (BlockingIOError, ConnectionError) as error:
@@ -126,7 +143,9 @@ class Connection:
         """Add data to :attr:`unsent`, and whatever TLS has to send."""
         if self.tls is not None:
             data = self.tls.encrypt(data)
-        self.unsent = memoryview(bytes(self.unsent) + data if self.unsent else data)
+        if self.unsent:
+            data = bytes(self.unsent) + data
+        self.unsent = memoryview(data)
 
     def flush(self) -> bool:
         """Send what the socket takes of :attr:`unsent`; return whether it has taken any."""
@@ -168,7 +187,8 @@ class Connection:
 class _Parser:
     """Parses one response.
 
-    Its callbacks are written in C. httptools would turn a Ctrl-C in one of ours into an error of the response.
+    The callbacks are methods of built-in containers, which run in C. If Ctrl-C struck in a callback that is written in
+    Python, httptools would turn it into an error of the response.
     """
 
     def __init__(self, exchange: Exchange) -> None:
@@ -176,6 +196,7 @@ class _Parser:
         self._headers: dict[bytes, bytes] = {}
         self._chunks: deque[bytes] = deque()
         self._unfinished = [None]
+        """Serves as a flag that a callback in C can clear: it becomes empty when the response is complete."""
         self._head_bytes = 0
         callbacks = SimpleNamespace(
             on_header=self._headers.__setitem__, on_body=self._chunks.append, on_message_complete=self._unfinished.pop
@@ -188,15 +209,20 @@ class _Parser:
             self._parser.feed_data(data)
         except (HttpParserError, HttpParserUpgrade):
             raise _Failed(NOT_A_NODE) from None
-        self._head_bytes = 0 if self._chunks else self._head_bytes + len(data)
+
+        if self._chunks:
+            self._head_bytes = 0
+        else:
+            self._head_bytes += len(data)
         if self._head_bytes > _MAX_HEAD_BYTES:
             raise _Failed(NOT_A_NODE)
+
         status = self._parser.get_status_code()
         while self._chunks:
             self._exchange.received(status, self._headers, self._chunks.popleft())
         if self._unfinished:
             return None
-        if status < 200:  # the final response would be taken for that of the next request
+        if status < 200:  # after an interim response, the final one would be taken for that of the next request
             raise _Failed(NOT_A_NODE)
         return self._exchange.response(status, self._headers)
 
@@ -236,28 +262,37 @@ class SocketDriver(ABC):
             self._in_use.add(connection)
             if self._tls is not None and connection.tls is None:
                 await self._shake_hands(connection, self._tls, exchange)
-            self._time_left(exchange)
+
+            self._time_left(exchange)  # raises if there is none
             connection.write(_encode(exchange))
             is_written = True
             connection.flush()
-            parser, response = _Parser(exchange), None  # only now, while the node works
+
+            parser = _Parser(exchange)  # created after the request is sent, so that the node works in the meantime
+            response = None
             while response is None:
-                if data := await self._read(connection, exchange):
+                data = await self._read(connection, exchange)
+                if data:
                     exchange.progressed()
                     response = parser.feed(data)
+
             if parser.keeps_alive(response) and not connection.unsent:
                 self._in_use.discard(connection)
                 reusable = connection
-                connection = None
+                connection = None  # so that it is not closed below
                 self._keep(exchange.url, reusable)
             return response
         except (_Failed, OSError) as error:
             reason = _reason_of(error) if isinstance(error, OSError) else str(error)
-            is_refused = connection is not None and connection.tls is not None and connection.tls.is_refused
-            sent = is_written and connection is not None and not connection.unsent and not is_refused
+            sent = False
+            if is_written and connection is not None:
+                is_refused = connection.tls is not None and connection.tls.is_refused
+                sent = not connection.unsent and not is_refused
             if is_written:  # a NAT that drops one connection has usually dropped all, and each would cost a timeout
                 self._close_idle(before=exchange.started)
-            raise exchange.failure(str(ClientClosed()) if self.closed.is_set else reason, sent) from None
+            if self.closed.is_set:
+                reason = str(ClientClosed())
+            raise exchange.failure(reason, sent) from None
         finally:
             if connection is not None:
                 self._in_use.discard(connection)
@@ -275,7 +310,9 @@ class SocketDriver(ABC):
         self._idle.clear()
 
     def _time_left(self, exchange: Exchange) -> float:
-        if (left := exchange.due - self.seconds()) <= 0 or self.closed.is_set:
+        """Return the seconds until the exchange is due. Fail it if there are none, or if the driver is closed."""
+        left = exchange.due - self.seconds()
+        if left <= 0 or self.closed.is_set:
             raise _Failed(exchange.timeout_reason)
         return left
 
@@ -294,20 +331,23 @@ class SocketDriver(ABC):
             await self._read(connection, exchange)
 
     async def _connect(self, exchange: Exchange) -> Connection:
-        """Connect to the first address of the host that accepts. That may be one that it gets in the meantime."""
+        """Connect to the first address of the host that accepts. New addresses from a later lookup are tried, too."""
         host, port, _, _ = _split(exchange.url)
         lookup = self._names.find(host)
         if not lookup.is_set:
             await wait(self, self._time_left(exchange), lookup, self.closed)
         if not isinstance(lookup.value, list):
             raise _Failed(f"cannot look up {host}: {lookup.value or 'the name server does not respond'}")
-        addresses, tried = lookup.value, set[Address]()
+
+        addresses = lookup.value
+        tried: set[Address] = set()
         pending: dict[Connection, Address] = {}
         reason = ""
         try:
             # An attempt at a former address may still succeed, but is not waited for.
             while any(each not in tried or each in pending.values() for each in addresses):
-                if untried := [each for each in addresses if each not in tried]:
+                untried = [each for each in addresses if each not in tried]
+                if untried:
                     family, address = untried.pop(0)
                     tried.add((family, address))
                     try:
@@ -318,8 +358,10 @@ class SocketDriver(ABC):
                         continue
                     pending[connection] = family, address
                     self._in_use.add(connection)
+
                 left = self._time_left(exchange)
-                await self.poll(list(pending), True, min(left, _ATTEMPT_DELAY if untried else _CHECK_SECONDS))
+                interval = _ATTEMPT_DELAY if untried else _CHECK_SECONDS
+                await self.poll(list(pending), write=True, seconds=min(left, interval))
                 for each in list(pending):
                     try:
                         if each.is_connected():
@@ -329,9 +371,11 @@ class SocketDriver(ABC):
                         reason = _reason_of(error)
                         self._in_use.discard(each)
                         del pending[each]
+
                 if pending and not untried:
                     self._names.refresh_soon(host)
-                    if isinstance(newest := self._names.find(host).value, list):
+                    newest = self._names.find(host).value
+                    if isinstance(newest, list):
                         addresses = newest
             raise _Failed(reason)
         except _Failed:
@@ -355,8 +399,10 @@ class SocketDriver(ABC):
 
     def _keep(self, url: str, connection: Connection) -> None:
         connection.idle_since = self.seconds()
-        if (idle := self._idle.get(url)) is None:
-            idle = self._idle[url] = deque(maxlen=IDLE_CONNECTIONS)
+        idle = self._idle.get(url)
+        if idle is None:
+            idle = deque(maxlen=IDLE_CONNECTIONS)
+            self._idle[url] = idle
         idle.append(connection)
         if self.closed.is_set:
             self._idle.clear()
@@ -374,4 +420,5 @@ def _encode(exchange: Exchange) -> bytes:
     lines = "".join([f"{name}: {value}\r\n" for name, value in exchange.headers.items()])
     if request.method != "GET":
         lines += f"Content-Length: {len(request.body)}\r\n"
-    return f"{request.method} {path}{request.target} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n".encode() + request.body
+    head = f"{request.method} {path}{request.target} HTTP/1.1\r\nHost: {host}\r\n{lines}\r\n"
+    return head.encode() + request.body

@@ -33,7 +33,7 @@ _CONNECT_TIMEOUT: Final = 5.0
 
 
 class TreqDriver(ClockTiming):
-    """A :class:`~._driver.Driver`, and its own loop.
+    """A :class:`~._driver.Driver`. A reactor has only one event loop, so this is also its :class:`~._driver.Loop`.
 
     :param clock: for the timeouts.
     :param agent: replaces the default agent and its connection pool.
@@ -90,7 +90,8 @@ class TreqDriver(ClockTiming):
         """See :meth:`Driver.close`."""
         self.closed.set()
         while self._transfers:
-            self._transfers.popitem()[0].abandon(str(ClientClosed()))
+            transfer, _ = self._transfers.popitem()
+            transfer.abandon(str(ClientClosed()))
         self._endpoints.abort()
         # Aborted connections are closed one turn of the reactor later.
         await deferLater(self._reactor, 0)
@@ -166,9 +167,17 @@ class _Transfer:
             return Failure(cause.error)
         if not self._abandoned and isinstance(cause, CancelledError | ConnectingCancelledError):
             return Failure(CancelledError())
-        sent = self._body is None or self._body.is_written
-        reason = self._abandoned or (CLOSED_BY_PEER if isinstance(cause, ConnectionDone) else reason_of(failure))
-        return Failure(self._exchange.failure(reason, sent and not refuses_certificate(cause)))
+
+        if self._abandoned:
+            reason = self._abandoned
+        elif isinstance(cause, ConnectionDone):
+            reason = CLOSED_BY_PEER
+        else:
+            reason = reason_of(failure)
+
+        is_written = self._body is None or self._body.is_written
+        sent = is_written and not refuses_certificate(cause)
+        return Failure(self._exchange.failure(reason, sent))
 
     def _ended(self, result: Any) -> Any:
         if self._timer.active():
@@ -201,8 +210,12 @@ class _Reader(Protocol):
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Fire ``done``."""
-        if not self.done.called:
-            self.done.callback(None) if reason.check(ResponseDone) else self.done.errback(reason)
+        if self.done.called:
+            return
+        if reason.check(ResponseDone):
+            self.done.callback(None)
+        else:
+            self.done.errback(reason)
 
     def _close(self) -> None:
         if self.transport is not None:
