@@ -153,8 +153,12 @@ class Application(Generic[Request, Response, State]):
         if described is not None:
             if given := [each for each in _FROM_CLASS if self._arguments[each] is not None]:
                 raise TypeError(f"{' and '.join(given)} cannot be given for a class, which declares that itself")
-            state, name, version, types = described.make_machine, described.name, None, described.types
-        name, version = "app" if name is None else name, 1 if version is None else version
+            state = described.make_machine
+            name = described.name
+            version = None
+            types = described.types
+        name = "app" if name is None else name
+        version = 1 if version is None else version
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
         if rule := name_rule(name):

@@ -153,7 +153,8 @@ class _LogStore(_Storage):
         if not all(map(isinstance, (state.hard_state, state.configs), (HardState, Sequence))):
             return "one with a hard_state, and a tuple of configs"
         self._require(identity=Identity, run_id=RunId, known_run_ids=object, full=object, needs_purge=object)
-        first, last = state.purged.index + 1, state.last.index
+        first = state.purged.index + 1
+        last = state.last.index
         if last >= first and not (state.terms and state.terms[0][0] <= first and state.terms[-1][1] == state.last.term):
             return "one whose terms cover the log"
         if state.tail and _check_entries(last - len(state.tail) + 1, last, state.tail):
@@ -245,7 +246,9 @@ def _check_receiver(receiver: object) -> str:
 class _Writer(_Storage):
     def __init__(self, store: _SnapshotStore, target: Any, point: SnapshotPoint, allowed: _Allowed) -> None:
         super().__init__(store._node, target)
-        self._store, self._last, self._allowed = store, point.last, allowed
+        self._store = store
+        self._last = point.last
+        self._allowed = allowed
 
     def write(self, *arguments: object) -> Any:
         return self._defer("write", *arguments, allowed=self._allowed)

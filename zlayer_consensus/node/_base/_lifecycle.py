@@ -70,7 +70,10 @@ class Lifecycle:
         self._me = me
         self.clock = NodeClock(clock, self.broke)
         self._log = log
-        self._start, self._leave, self._halt, self._close = start, leave, halt, close
+        self._start = start
+        self._leave = leave
+        self._halt = halt
+        self._close = close
         self.state = "new"
         self.cause: BaseException | None = None
         """Why the node stopped or is stopping; None for a requested shutdown."""
@@ -216,7 +219,8 @@ class Lifecycle:
     def cancel_tasks(self) -> None:
         """Cancel all tasks, and fail the sleeps of other coroutines."""
         self._tasks_cancelled = True
-        tasks, self._tasks = self._tasks, {}
+        tasks = self._tasks
+        self._tasks = {}
         for task in tasks:
             task.cancel()
         end_all(list(self._sleeps), Failure(NodeStopped(self.cause)))
@@ -243,7 +247,8 @@ class Lifecycle:
         self._thread = get_ident()
 
     def _has_started(self, _: None) -> None:
-        starting, self._starting = self._starting, []
+        starting = self._starting
+        self._starting = []
         end_all(starting, None)
 
     def _start_failed(self, failure: Failure) -> None:
@@ -253,7 +258,8 @@ class Lifecycle:
         self._log_cause(error)
         self.cause = error
         self._begin_stop()
-        starting, self._starting = self._starting, []
+        starting = self._starting
+        self._starting = []
         _ = self._end().addBoth(lambda _: end_all(starting, failure))
 
     # Stop.
@@ -377,5 +383,6 @@ class Lifecycle:
         cause = self.cause
         self.state = "stopped"
         self._log.info("node {node} has stopped", node=self._me.node_id)
-        stopped, self._stopped = self._stopped, []
+        stopped = self._stopped
+        self._stopped = []
         end_all(stopped, cause)

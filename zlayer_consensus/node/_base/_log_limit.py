@@ -34,5 +34,7 @@ class LogLimit:
         if now - self._logged_at < (self._pause / _SOONER if changed else self._pause):
             return False
         self._pause = next(self._pauses)
-        self._logged_at, self._reason, self.logged = now, reason, True
+        self._logged_at = now
+        self._reason = reason
+        self.logged = True
         return True

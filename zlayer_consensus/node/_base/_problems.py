@@ -61,7 +61,8 @@ class DetectedProblem(NamedTuple):
 
     def problem(self) -> Problem:
         """Return the problem as the status shows it."""
-        kind, subject = self.kind, one_line(self.subject)
+        kind = self.kind
+        subject = one_line(self.subject)
         severity = "warning" if kind.exit_code is ExitCode.HARMLESS else "error"
         remedy = one_line(self.remedy or kind.remedy)
         return Problem(kind.name, severity, one_line(self.text), kind.consequence, remedy, subject, int(kind.exit_code))
@@ -307,7 +308,8 @@ class Problems:
             self._log_if_due(found)
 
     def _log_if_due(self, found: DetectedProblem) -> None:
-        kind, now = found.kind, self._clock.seconds()
+        kind = found.kind
+        now = self._clock.seconds()
         longest = _REPEAT_WARNINGS if kind.exit_code is ExitCode.HARMLESS else _REPEAT_ERRORS
         before, limit = self._logged.get((kind, found.subject)) or (None, LogLimit(now, kind.delay, longest))
         self._logged[kind, found.subject] = found, limit

@@ -53,8 +53,10 @@ class EventLog(Part):
         until a leader is confirmed.
         """
         follows = self._core.leader_id not in (None, self._me.node_id)
-        now, is_lost = self._clock.seconds(), self._problems.has(NO_QUORUM)
-        paused, self._checked_at = now - self._checked_at > self._limit, now
+        now = self._clock.seconds()
+        is_lost = self._problems.has(NO_QUORUM)
+        paused = now - self._checked_at > self._limit
+        self._checked_at = now
         if self._me.node_id not in self._core.membership.members or self._lifecycle.leaving or (paused and not is_lost):
             self._confirmed_at = now
             self._problems.forget(NO_QUORUM)
@@ -109,7 +111,8 @@ class EventLog(Part):
         """Log what has changed in the committed configuration. A joint one is skipped: the change is not finished."""
         if committed is self._members or committed.joint or not committed.members:
             return
-        before, self._members = self._members, committed
+        before = self._members
+        self._members = committed
         if not before.members:
             changes = ["the members are " + ", ".join(map(_label, committed.members.values()))]
         else:
@@ -154,7 +157,8 @@ def _changes(before: Membership, after: Membership) -> list[str]:
     """Return the differences between two configurations, one sentence each."""
     changes = []
     for node_id in sorted({*before.members, *after.members}):
-        old, new = before.members.get(node_id), after.members.get(node_id)
+        old = before.members.get(node_id)
+        new = after.members.get(node_id)
         if new is None:
             changes.append(f"{_label(before.members[node_id])} was removed from the cluster")
             continue

@@ -75,14 +75,16 @@ class LoopProbe:
             self._stalls += 1
         if self._work is not None:
             worked = self._work()
-            took, self._worked = worked - self._worked, worked
+            took = worked - self._worked
+            self._worked = worked
             idle = took < _IDLE_SHARE * self._waits
             # Work that fits into the longer interval of an idle loop may have been many short turns.
             took -= self._waits - self._interval
             self._longest_work = max(self._longest_work, took)
             self._own_stalls += took > STALL_SECONDS
             self._waits = max(self._interval, _IDLE_INTERVAL) if idle else self._interval
-        period, recent = int(now // _PERIOD_SECONDS), self._recent
+        period = int(now // _PERIOD_SECONDS)
+        recent = self._recent
         if not recent or recent[-1][0] != period:
             recent.append((period, late))
         elif late > recent[-1][1]:

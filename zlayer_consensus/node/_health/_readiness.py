@@ -96,7 +96,8 @@ class Readiness(Part):
             return self._lifecycle.why_not_running
         if self._lifecycle.leaving:
             return "the node is stopping"
-        core, me = self._core, self._me.node_id
+        core = self._core
+        me = self._me.node_id
         if self._state.why_unreadable:
             return self._state.why_unreadable
         lag = self._lag()
@@ -123,7 +124,8 @@ class Readiness(Part):
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""
-        now, reached = self._clock.seconds(), min(self._state.index, self._core.durable)
+        now = self._clock.seconds()
+        reached = min(self._state.index, self._core.durable)
         while self._open and (self._open[0][1] <= reached or now - self._open[0][0] > self._valid):
             started, index = self._open.popleft()
             if index <= reached:

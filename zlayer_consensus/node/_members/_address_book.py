@@ -229,7 +229,8 @@ class AddressBook(Part):
         :raises MembershipRefused: as for :meth:`verify`, or if the member has its data (``invalid``).
         """
         known = self.address(member)
-        refusals, found = [], []
+        refusals = []
+        found = []
         # All addresses are asked, since the member may run with its data at a later one.
         for each in dict.fromkeys([known, *([address] if address else self._addresses_of(member))]):
             try:
@@ -307,7 +308,8 @@ class AddressBook(Part):
         for member in members:
             if not self._is_settled(member):
                 self._start_search(member)
-        leader_id, before = self._core.leader_id, self._leader_id
+        leader_id = self._core.leader_id
+        before = self._leader_id
         self._leader_id = leader_id
         if leader_id is None or leader_id in (before, self._me.node_id):
             return
@@ -388,7 +390,8 @@ class AddressBook(Part):
         The member can be called as soon as one address has responded; dead addresses delay nothing.
         """
         node_id, logged, candidates = member.node_id, member.peer_address, self._addresses_of(member)
-        before, right = self.address(member), set[str]()
+        before = self.address(member)
+        right = set[str]()
 
         def responded(_: IdentifyReply, address: str) -> None:
             right.add(address)

@@ -121,7 +121,8 @@ class Admin(Part):
         :param attempt: makes the call, given the seconds that are left.
         :param wait: whether to repeat it at all.
         """
-        end, pause = self._clock.seconds() + seconds, self._config.heartbeat_interval / 4
+        end = self._clock.seconds() + seconds
+        pause = self._config.heartbeat_interval / 4
         while True:
             try:
                 return await attempt(seconds)
@@ -243,7 +244,8 @@ class Admin(Part):
     # Members that have lost their data.
 
     async def _replace_member(self, budget: _Budget, node_id: int, peer_address: str) -> None:
-        membership, member = self._core.membership, self._member(node_id)
+        membership = self._core.membership
+        member = self._member(node_id)
         address, found = await self._book.find_lost(member, peer_address)
         if address != self._book.address(member):
             self._check_reachable(node_id, address)
@@ -357,7 +359,8 @@ class Admin(Part):
 
     def _check_name(self, node_id: int, name: str) -> None:
         """Refuse the name of a running member. The name of a member that does not respond passes to its successor."""
-        core, now = self._core, self._clock.seconds()
+        core = self._core
+        now = self._clock.seconds()
         for other in core.membership.members.values():
             if other.name == name and other.node_id != node_id:
                 peer = core.progress().get(other.node_id)

@@ -74,7 +74,8 @@ class RunIds(Part):
         :raises DirectoryOutdated: if one of the two directories is outdated.
         :raises InvalidMessage: if the message names a run id that cannot exist.
         """
-        sender, run_id = envelope.sender_incarnation, envelope.sender_run_id
+        sender = envelope.sender_incarnation
+        run_id = envelope.sender_run_id
         if envelope.target_run_id != self._mine:
             self.known_as(envelope.target_run_id, believed=sender in self._members)
         known = self.newest.get(sender, NO_RUN_ID)

@@ -37,7 +37,8 @@ class BackupReader:
         """Return the next chunk of the file, which is empty at the end. Calls must not overlap, or follow an error."""
         self._check_running()
         if self._head:
-            data, self._head = self._head, b""
+            data = self._head
+            self._head = b""
         elif self._ranges:
             part, offset, size = self._ranges.popleft()
             data = await self._reader.read(part, offset, min(size, _CHUNK_BYTES))  # it may return less
@@ -45,7 +46,8 @@ class BackupReader:
                 self._ranges.appendleft((part, offset + len(data), size - len(data)))
             self._digest.update(data)
         else:
-            data, self._has_ended = b"" if self._has_ended else self._digest.digest(), True
+            data = b"" if self._has_ended else self._digest.digest()
+            self._has_ended = True
         return data
 
     def close(self) -> None:

@@ -93,8 +93,10 @@ class SnapshotBuilder(Part):
 
     def count_anew(self) -> None:
         """Count towards the next snapshot from the present applied index on."""
-        self._started_at, self._started_at_bytes = self._applied.index, self._applied.bytes
-        self._started_at_seconds, self._due_since = self._applied.seconds, inf
+        self._started_at = self._applied.index
+        self._started_at_bytes = self._applied.bytes
+        self._started_at_seconds = self._applied.seconds
+        self._due_since = inf
 
     def consider(self) -> None:
         """Start a snapshot if a request waits for one, or the policy says so."""
@@ -109,7 +111,8 @@ class SnapshotBuilder(Part):
 
     def _due(self) -> bool:
         applied = self._applied
-        entries, log_bytes = applied.index - self._started_at, applied.bytes - self._started_at_bytes
+        entries = applied.index - self._started_at
+        log_bytes = applied.bytes - self._started_at_bytes
         if log_bytes >= self._back_off * self._space.log_due:  # this limit always holds, because it protects the disk
             return True
         if limit := self._config.snapshot_logs_since_last:
@@ -254,7 +257,8 @@ class SnapshotBuilder(Part):
 
     async def _build(self, point: SnapshotPoint, chunks: _Joined) -> int | None:
         """Write and publish a snapshot; return how many of the applied bytes it covers; None if it was not needed."""
-        covered, self._written_bytes = self._applied.bytes, 0
+        covered = self._applied.bytes
+        self._written_bytes = 0
         writer: ISnapshotWriter | None = None
         try:
             started = self._clock.seconds()
@@ -290,9 +294,11 @@ class SnapshotBuilder(Part):
 
     async def _drain(self, writer: ISnapshotWriter, chunks: _Joined) -> None:
         """Write the snapshot, as long as enough space is left for the log, without which the node would stop (S-10)."""
-        clock, space = self._clock, self._space
+        clock = self._clock
+        space = self._space
         end = clock.seconds() + SLICE_SECONDS
-        kept, measurements = space.reserved_for_log(), space.measurements
+        kept = space.reserved_for_log()
+        measurements = space.measurements
         room = space.room_for_snapshot(kept)
         for chunk in chunks:
             self._processor.note_snapshot(is_waiting=isinstance(chunk, Deferred) or not chunk)
@@ -303,11 +309,13 @@ class SnapshotBuilder(Part):
                     end = clock.seconds() + SLICE_SECONDS
                 continue
             if measurements != space.measurements:  # the log has grown, too
-                measurements, room = space.measurements, space.room_for_snapshot(kept)
+                measurements = space.measurements
+                room = space.room_for_snapshot(kept)
             room -= len(chunk)
             if room < 0:
                 await space.measure()
-                measurements, room = space.measurements, space.room_for_snapshot(kept) - len(chunk)
+                measurements = space.measurements
+                room = space.room_for_snapshot(kept) - len(chunk)
                 if room < 0:
                     raise StorageFull("writing", "the snapshot", f"{kept} of {space.free} free bytes are for the log")
             await writer.write(chunk)
@@ -327,11 +335,14 @@ class SnapshotBuilder(Part):
     def _ended(self, result: Any) -> None:
         self._task = None
         self._publishing = False
-        waiters, self._waiters = self._waiters, []
-        was_abandoned, self._is_abandoned = self._is_abandoned, False
+        waiters = self._waiters
+        self._waiters = []
+        was_abandoned = self._is_abandoned
+        self._is_abandoned = False
         covered, error = (None, result.value) if isinstance(result, Failure) else (result, None)
         if isinstance(error, CancelledError) and not was_abandoned and self._published() < self._started_at:
-            cause, error = error, SnapshotFailed(self._started_at, "a Deferred of snapshot was cancelled")
+            cause = error
+            error = SnapshotFailed(self._started_at, "a Deferred of snapshot was cancelled")
             error.__cause__ = cause
         if isinstance(error, CancelledError):
             # Cancelled because a leader's snapshot has more, or because the node stops.
@@ -353,9 +364,11 @@ class SnapshotBuilder(Part):
 
     def _postpone(self, error: StorageFull | SnapshotFailed) -> None:
         """Report that the snapshot failed, and try again later."""
-        remedy, failure = "", None
+        remedy = ""
+        failure = None
         if isinstance(error, StorageFull):
-            self._back_off, remedy = 1, "make room on the disk"
+            self._back_off = 1
+            remedy = "make room on the disk"
         elif not isinstance(error.__cause__, ConversionError):  # its text is enough
             failure = Failure(error.__cause__)
         self._problems.report(

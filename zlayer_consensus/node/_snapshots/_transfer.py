@@ -131,7 +131,8 @@ class _Sender(Part):
     async def run(self) -> LogId | None:
         """Send the snapshot; return its position when the peer has it, or None if the transfer has failed."""
         furthest = (-1, 0)
-        progress_at, delays = self._clock.seconds(), backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
+        progress_at = self._clock.seconds()
+        delays = backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
         while self._core.term == self._term and self._peer in self._core.progress():  # it leads, and has this peer
             before = self._position if self._announced else (-1, 0)
             status = await self._exchange()
@@ -146,7 +147,9 @@ class _Sender(Part):
             # Resending a damaged part needs no pause, but is no progress either: it may be damaged every time.
             moved = status == "continue" and self._position > before
             if status == "continue" and self._position > furthest:
-                furthest, progress_at, delays = self._position, now, backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
+                furthest = self._position
+                progress_at = now
+                delays = backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
             elif now - progress_at >= self._config.effective_snapshot_timeout:
                 self._log.warn("The snapshot for node {peer} makes no progress; the transfer ends", peer=self._peer)
                 return None
@@ -242,7 +245,8 @@ class _Sender(Part):
 
     def _normalize(self, part: int, offset: int) -> tuple[int, int]:
         while part < len(self._sizes) and offset >= self._sizes[part]:
-            part, offset = part + 1, 0
+            part = part + 1
+            offset = 0
         return part, offset
 
     async def _chunk(self, part: int, offset: int) -> SnapshotChunk:
@@ -380,7 +384,9 @@ class SnapshotReceiver(Part):
             _ = self._offer(early.sender, early.chunk).addBoth(self._handled).chainDeferred(early.reply)
 
     def _release_all(self) -> None:
-        waiting, self._early, self._early_timer = self._early, [], None
+        waiting = self._early
+        self._early = []
+        self._early_timer = None
         for early in waiting:
             _ = self._offer(early.sender, early.chunk).chainDeferred(early.reply)
 
@@ -480,7 +486,9 @@ class SnapshotReceiver(Part):
             raise
 
     def _drop(self) -> Deferred[None]:
-        receiver, self._receiver, self._key = self._receiver, None, None
+        receiver = self._receiver
+        self._receiver = None
+        self._key = None
         return receiver.abort() if receiver is not None else succeed(None)
 
     # Installing.
@@ -530,7 +538,8 @@ class SnapshotReceiver(Part):
 
     def stop(self) -> None:
         """Cancel the installation of a snapshot, if one is running, and refuse the chunks that wait."""
-        waiting, self._early = self._early, []
+        waiting = self._early
+        self._early = []
         for early in waiting:
             early.reply.errback(NodeStopped(self._lifecycle.cause))
         if self._installing is not None:

@@ -161,7 +161,9 @@ def _context(declaration: Declaration) -> NodeContext:
     async def nothing() -> None:
         pass
 
-    me, config, clock = LocalMember(0, "", "", "", ""), ConsensusConfig(), Clock()
+    me = LocalMember(0, "", "", "", "")
+    config = ConsensusConfig()
+    clock = Clock()
     log = Logger(observer=LogPublisher())
     lifecycle = Lifecycle(me, clock, log, start=nothing, leave=nothing, halt=lambda: None, close=nothing)
     lifecycle.started()

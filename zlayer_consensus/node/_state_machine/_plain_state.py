@@ -90,7 +90,8 @@ class PlainState(Part):
         :param worked: is called with the processor seconds, also if the state cannot be encoded.
         """
         capture = self._machine.capture(checks=False)
-        job, digest = _Job("a digest", capture, self._machine.digest_steps(capture)), b""
+        job = _Job("a digest", capture, self._machine.digest_steps(capture))
+        digest = b""
         end = self._clock.seconds() + SLICE_SECONDS
         try:
             with closing(self._run(job)) as items:
@@ -127,7 +128,8 @@ class PlainState(Part):
         """Capture the state while nothing is applied, or else encode it into memory, so that no disk is waited for."""
         # At a shutdown, and for the check of a replay, applying stays paused anyway, so a capture would gain nothing.
         stays_paused = self._pauses.is_paused and not self._own_pauses
-        started, resume = self._clock.seconds(), self._pauses.pause()
+        started = self._clock.seconds()
+        resume = self._pauses.pause()
         self._own_pauses += 1
         try:
             if not stays_paused:

@@ -83,7 +83,8 @@ async def newest_recorded_digest(log_store: ILogStore, kind: str, after: int, la
     :raises StorageCorrupt: if an entry is damaged.
     """
     for end in range(last, after, -_SEARCH_ENTRIES):
-        newest, index = None, max(after, end - _SEARCH_ENTRIES) + 1
+        newest = None
+        index = max(after, end - _SEARCH_ENTRIES) + 1
         while index <= end:
             entries = await log_store.read(index, end, _SEARCH_BYTES)
             index += len(entries)
