@@ -121,4 +121,4 @@ class DeadlineTests(SynchronousTestCase):
                 self.item(10.0, usual).callback(None)
         # Of the 3,000 calls in each, the queue keeps almost none. The heap is cleaned whenever it has a few hundred.
         self.assertLess(len(self.deadlines._in_order), 10)
-        self.assertLess(len(self.deadlines._others), 600)
+        self.assertLess(len(self.deadlines._heap), 600)

@@ -1,6 +1,8 @@
 """What a program gives to its node, and what the node reports to it.
 
-- ``_application``, ``_declaration``, ``_initial_members``: what is replicated, what all must agree on, and by whom.
-- ``_state_changes``: what subscribers get.
-- ``_release_check``: what a trial on saved data has found.
+- ``_application``: the description of what a cluster replicates.
+- ``_declaration``: the name, version and types on which all members must agree.
+- ``_initial_members``: the members with which a cluster is bootstrapped.
+- ``_state_changes``: the changes of the state that subscribers receive.
+- ``_release_check``: the result of trying an application on saved data.
 """

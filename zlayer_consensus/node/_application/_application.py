@@ -32,6 +32,7 @@ __all__ = ["Application"]
 
 _Class = TypeVar("_Class", bound=Describable)
 _FROM_CLASS = ("name", "version", "types", "query", "frees_space", "command_version")
+"""The arguments that a replicated class declares itself."""
 _PARAMETERS = {
     "query": ("state", "query"),
     "check_command": ("state", "command", "quota_bytes"),
@@ -39,6 +40,7 @@ _PARAMETERS = {
     "frees_space": ("command",),
     "setup": ("host",),
 }
+"""The parameters that each of these functions must accept."""
 
 
 class Application(Generic[Request, Response, State]):
@@ -145,53 +147,41 @@ class Application(Generic[Request, Response, State]):
         while_leader: Callable[[Any, Any], Awaitable[object]] | None = None,
     ) -> None:
         self._arguments: dict[str, Any] = {key: value for key, value in locals().items() if key != "self"}
-        self.description = described = description_of(state)
+        described = description_of(state)
+        self.description = described
         """What the class says about itself; None for a state machine.
 
         :meta private:
         """
+
         if described is not None:
-            if given := [each for each in _FROM_CLASS if self._arguments[each] is not None]:
+            given = [each for each in _FROM_CLASS if self._arguments[each] is not None]
+            if given:
                 raise TypeError(f"{' and '.join(given)} cannot be given for a class, which declares that itself")
             state = described.make_machine
             name = described.name
             version = None
             types = described.types
-        name = "app" if name is None else name
-        version = 1 if version is None else version
+
+        if name is None:
+            name = "app"
+        if version is None:
+            version = 1
+
         if types is not None and not isinstance(types, RaftTypes):
             raise TypeError(f"types must be a RaftTypes, from declare_raft_types, not {types!r}")
-        if rule := name_rule(name):
+        rule = name_rule(name)
+        if rule:
             raise ValueError(f"name {rule}, not {name!r}")
         if type(version) is not int or not 0 < version < 1 << 31:
             raise ValueError(f"version must be an integer from 1 to 2^31 - 1, not {version!r}")
-        if command_version is not None and not callable(command_version):
-            raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
-        for what, function in (("resource", resource), ("main", main), ("while_leader", while_leader)):
-            if function is not None and not callable(function):
-                raise TypeError(f"{what} must be a function of the node, not {function!r}")
-        functions: dict[str, object] = {
-            "query": query,
-            "check_command": check_command,
-            "check_client": check_client,
-            "frees_space": frees_space,
-            "setup": setup,
-        }
-        for what, parameters in _PARAMETERS.items():
-            if functions[what] is not None:
-                check_function(what, functions[what], *parameters)
-        if described is None and query is None and types is not None and types.client_queries is not None:
-            raise TypeError("the types have client_queries, so the application needs a query function")
-        for what in ("check_client", "frees_space"):
-            if functions[what] is not None and (types is None or types.client_commands is None):
-                raise TypeError(f"{what} would never be called, because the types have no client_commands")
-        if IStateMachine.providedBy(state):
-            raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
-        if not callable(state):
-            raise TypeError(
-                f"an application needs a class, not {state!r}. For a state and a function, pass "
-                "lambda: FunctionStateMachine(state, apply)"
-            )
+
+        _check_functions(self._arguments)
+        if described is None:
+            _check_queries_are_handled(query, types)
+        _check_client_functions_are_used(self._arguments, types)
+        _check_machine_factory(state)
+
         self._make: Callable[[], object] = state
         self.types: RaftTypes[Request, Response] = types or declare_raft_types()
         self.query = query
@@ -224,10 +214,50 @@ class Application(Generic[Request, Response, State]):
         return verify_machine(self._make())
 
 
+def _check_functions(arguments: dict[str, Any]) -> None:
+    """Check that each function among the arguments of an ``Application`` is callable, with the right parameters."""
+    command_version = arguments["command_version"]
+    if command_version is not None and not callable(command_version):
+        raise TypeError(f"command_version must be a function of a command, not {command_version!r}")
+
+    for what in ("resource", "main", "while_leader"):
+        function = arguments[what]
+        if function is not None and not callable(function):
+            raise TypeError(f"{what} must be a function of the node, not {function!r}")
+
+    for what, parameters in _PARAMETERS.items():
+        if arguments[what] is not None:
+            check_function(what, arguments[what], *parameters)
+
+
+def _check_queries_are_handled(query: object, types: RaftTypes[Any, Any] | None) -> None:
+    has_client_queries = types is not None and types.client_queries is not None
+    if has_client_queries and query is None:
+        raise TypeError("the types have client_queries, so the application needs a query function")
+
+
+def _check_client_functions_are_used(arguments: dict[str, Any], types: RaftTypes[Any, Any] | None) -> None:
+    for what in ("check_client", "frees_space"):
+        if arguments[what] is None:
+            continue
+        if types is None or types.client_commands is None:
+            raise TypeError(f"{what} would never be called, because the types have no client_commands")
+
+
+def _check_machine_factory(state: Any) -> None:
+    if IStateMachine.providedBy(state):
+        raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
+    if not callable(state):
+        raise TypeError(
+            f"an application needs a class, not {state!r}. For a state and a function, pass "
+            "lambda: FunctionStateMachine(state, apply)"
+        )
+
+
 def as_application(
     given: Application[Request, Response, State] | type[Request],
 ) -> Application[Request, Response, State]:
-    """Return an application itself, or that of a class.
+    """Return ``given`` if it is an application. If it is a replicated class, return an application for that class.
 
     :raises TypeError: if it is neither, or the class has a mistake.
     """

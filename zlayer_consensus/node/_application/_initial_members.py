@@ -38,7 +38,10 @@ class InitialMember:
 
 def as_members(members: Iterable[InitialMember] | Mapping[int, str]) -> list[InitialMember]:
     """Return the members that a program has given, which may be a mapping from ids to peer addresses."""
-    found = [InitialMember(*each) for each in members.items()] if isinstance(members, Mapping) else list(members)
+    if isinstance(members, Mapping):
+        found = [InitialMember(node_id, peer_address) for node_id, peer_address in members.items()]
+    else:
+        found = list(members)
     if not all(isinstance(each, InitialMember) for each in found):
         raise TypeError(f"members must be a list of InitialMember, or map ids to peer addresses, not {members!r}")
     return found
@@ -46,7 +49,7 @@ def as_members(members: Iterable[InitialMember] | Mapping[int, str]) -> list[Ini
 
 def encode_members(cluster_name: str, members: Iterable[InitialMember]) -> bytes:
     """Encode the list in canonical form, which does not depend on the order of the members."""
-    rows = [[m.node_id, m.peer_address, m.client_address, m.name] for m in sorted(members)]
+    rows = [[member.node_id, member.peer_address, member.client_address, member.name] for member in sorted(members)]
     return cbor.dumps([cluster_name, rows])
 
 

@@ -1,8 +1,11 @@
 """What every part of a node uses: its context, clock, workers and problems.
 
-- ``_context``, ``_local_member``, ``_lifecycle``: what a part gets: the node's identity, and its start and stop.
+A *part* is one of the objects that make up a running node; see :class:`._context.Part`.
+
+- ``_context``, ``_local_member``, ``_lifecycle``: what each part is given: the node's identity, and its start and stop.
 - ``_clock``, ``_deadlines``, ``_background``, ``_workers``: timers, background tasks and threads.
-- ``_checked``, ``_waits``: checks of the stores and the network, and of Deferreds that do not fire.
-- ``_observers``: subscriptions, and waits for conditions.
-- ``_problems``, ``_events``, ``_log_limit``, ``_slow_functions``: what operators are told.
+- ``_checked``: checks that the stores and the network keep their contracts.
+- ``_waits``: reports Deferreds of the stores, the network or the state machine that do not fire.
+- ``_observers``: subscriptions to changes, and waits for conditions.
+- ``_problems``, ``_events``, ``_log_limit``, ``_slow_functions``: what the node reports to operators.
 """

@@ -17,7 +17,7 @@ _SHOWN_SECONDS = 60.0
 
 def name_of(function: object) -> str:
     """Return the name of an application's function, for the name of a task."""
-    function = getattr(function, "func", function)  # of a partial
+    function = getattr(function, "func", function)  # unwrap a functools.partial
     return str(getattr(function, "__qualname__", type(function).__qualname__))
 
 
@@ -35,9 +35,10 @@ class BackgroundTasks:
             try:
                 problem = work()
                 check_has_run("the function", problem)
-            except Exception:  # it would end the LoopingCall
+            except Exception:  # an exception would end the LoopingCall
                 self.failed(name, Failure())
                 return
+
             if problem:
                 self.report(name, problem)
             else:
@@ -49,7 +50,7 @@ class BackgroundTasks:
         return call
 
     def failed(self, name: str, failure: Failure, seconds: float = float("inf")) -> None:
-        """Report an exception in a task that will be tried again, for at most ``seconds``."""
+        """Report an exception in a task that will be tried again. The report is shown for at most ``seconds``."""
         text = f"fails at {name}: {type(failure.value).__name__}: {failure.getErrorMessage()}"
         self._problems.report(DetectedProblem(BACKGROUND_FAILED, text, name, failure=failure), seconds)
 

@@ -14,14 +14,14 @@ class NodeClock:
     """Monotonic time, and timers that never fire after :meth:`stop`.
 
     :param host: the clock of the program that runs the node. Its timers outlive the node.
-    :param broke: called with a description and the exception, if a timer raises one. Most timers restart themselves,
-        and would otherwise just stop.
+    :param on_error: called with a description and the exception, if a timer's function raises one. Most of these
+        functions restart their timer, so after an unnoticed exception the periodic work would silently end.
     """
 
-    def __init__(self, host: Any, broke: Callable[[str, Exception], object]) -> None:
+    def __init__(self, host: Any, on_error: Callable[[str, Exception], object]) -> None:
         self.host = host
         self.seconds: Callable[[], float] = host.seconds
-        self._broke = broke
+        self._on_error = on_error
         self._calls: dict[Timer, IDelayedCall] = {}
         """The active timers."""
         self._stopped = False
@@ -65,14 +65,16 @@ class Timer:
     def cancel(self) -> None:
         """Do not call the function, unless the timer is started again."""
         self._due = math.inf
-        if (call := self._clock._calls.pop(self, None)) is not None:
+        call = self._clock._calls.pop(self, None)
+        if call is not None:
             call.cancel()
 
     def _schedule(self, at: float, seconds: float) -> None:
         self.cancel()
         clock = self._clock
         if not clock._stopped:
-            self._due, clock._calls[self] = at, clock.host.callLater(seconds, self._fire)
+            clock._calls[self] = clock.host.callLater(seconds, self._fire)
+            self._due = at
 
     def _fire(self) -> None:
         self._due = math.inf
@@ -80,4 +82,4 @@ class Timer:
         try:
             self._function()
         except Exception as error:  # a defect, after which the part's state is unknown
-            self._clock._broke("A timer", error)
+            self._clock._on_error("A timer", error)

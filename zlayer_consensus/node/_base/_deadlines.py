@@ -11,6 +11,7 @@ from ..._access.admission import TURN_SECONDS
 from ._clock import NodeClock, Timer
 
 _COMPACT_AT = 256
+"""The smallest size of the heap at which the calls that have ended are removed from it."""
 
 
 class Expiring(Protocol):
@@ -35,7 +36,9 @@ class Deadlines:
     def __init__(self, clock: NodeClock) -> None:
         self._clock = clock
         self._in_order: deque[Expiring] = deque()
-        self._others: list[tuple[float, int, Expiring]] = []
+        """The calls that were added in the order of their deadlines."""
+        self._heap: list[tuple[float, int, Expiring]] = []
+        """The other calls, each after its deadline and a serial number that breaks ties."""
         self._numbers = count()
         self._compact_at = _COMPACT_AT
         self._timer = Timer(clock, self._expire)
@@ -43,7 +46,7 @@ class Deadlines:
     @property
     def has_calls(self) -> bool:
         """Whether a call may be waiting. One that has ended can count until its deadline."""
-        return bool(self._in_order or self._others)
+        return bool(self._in_order or self._heap)
 
     def add(self, item: Expiring, in_order: bool) -> None:
         """Watch ``item``.
@@ -57,27 +60,41 @@ class Deadlines:
                 queue.popleft()
             queue.append(item)
         else:
-            if len(self._others) >= self._compact_at:
-                self._others = sorted(row for row in self._others if not row[2].called)
-                self._compact_at = max(_COMPACT_AT, 2 * len(self._others))
-            heappush(self._others, (item.deadline, next(self._numbers), item))
+            if len(self._heap) >= self._compact_at:
+                self._compact()
+            heappush(self._heap, (item.deadline, next(self._numbers), item))
         self._timer.start_by(item.deadline)
 
+    def _compact(self) -> None:
+        """Remove the calls that have ended from the heap. A sorted list is a valid heap."""
+        self._heap = sorted(row for row in self._heap if not row[2].called)
+        self._compact_at = max(_COMPACT_AT, 2 * len(self._heap))
+
     def _expire(self) -> None:
-        now = started = self._clock.seconds()
-        while now < started + TURN_SECONDS and (item := self._take_due(started)):
+        started = self._clock.seconds()
+        now = started
+        while now < started + TURN_SECONDS:
+            item = self._take_due(started)
+            if item is None:
+                break
             if not item.called:
                 item.expire()
                 now = self._clock.seconds()
+
         if self._in_order:
             self._timer.start_by(self._in_order[0].deadline)
-        if self._others:
-            self._timer.start_by(self._others[0][0])
+        if self._heap:
+            self._timer.start_by(self._heap[0][0])
 
     def _take_due(self, now: float) -> Expiring | None:
         """Remove and return a call that has ended or has to end now, if there is one."""
-        if self._in_order and (self._in_order[0].called or self._in_order[0].deadline <= now):
-            return self._in_order.popleft()
-        if self._others and (self._others[0][2].called or self._others[0][0] <= now):
-            return heappop(self._others)[2]
+        if self._in_order:
+            item = self._in_order[0]
+            if item.called or item.deadline <= now:
+                return self._in_order.popleft()
+        if self._heap:
+            deadline, _, item = self._heap[0]
+            if item.called or deadline <= now:
+                heappop(self._heap)
+                return item
         return None

@@ -11,12 +11,18 @@ from zope.interface import implementer
 from ...network import MAX_EVENTS, Event
 
 _MAX_TEXT: Final = 1000
-_DETAILS_AFTER: Final = {"slow_method": "; "} | dict.fromkeys(
-    ["unfit", "background_failed", "snapshot_failed", "backup_failed"], ": "
-)
-"""The problems whose texts may contain data, as an exception or an SQL statement does, and what precedes that part."""
+_DETAILS_AFTER: Final = {
+    "slow_method": "; ",
+    "unfit": ": ",
+    "background_failed": ": ",
+    "snapshot_failed": ": ",
+    "backup_failed": ": ",
+}
+"""The kinds of problem whose text may end with application data, for example in an exception or an SQL statement. Each
+value is the separator that precedes that part of the text."""
 _HIDDEN: Final = dict.fromkeys(["traceback", "details"], "see the node's log")
-"""The fields of log messages that may contain data. Clients that may not read get events, too."""
+"""Replacements for the fields of log messages that may contain application data. They are needed because even clients
+without permission to read the data can see the events."""
 
 
 @implementer(ILogObserver)
@@ -29,12 +35,14 @@ class RecentEvents:
     def __call__(self, event: dict[str, Any]) -> None:
         """Record and forward a log event."""
         if event["log_level"] is not LogLevel.debug:
-            newest = self._events[-1].at_ms if self._events else 0
-            at = max(int(event["log_time"] * 1000), newest + 1)
+            # The times must increase strictly, because clients ask for the events after the last one that they saw.
+            newest_ms = self._events[-1].at_ms if self._events else 0
+            at_ms = max(int(event["log_time"] * 1000), newest_ms + 1)
+
             shown = event | _HIDDEN
             if "problem" in event and "text" in event:
                 shown["text"] = without_details(event["problem"], event["text"])
-            self._events.append(Event(at, event["log_level"].name, one_line(formatEvent(shown))))
+            self._events.append(Event(at_ms, event["log_level"].name, one_line(formatEvent(shown))))
         globalLogPublisher(event)
 
     def since(self, at_ms: int) -> tuple[Event, ...]:
@@ -44,7 +52,10 @@ class RecentEvents:
 
 def without_details(kind: str, text: str) -> str:
     """Return the text of a problem without the part that may contain data."""
-    return text.partition(_DETAILS_AFTER[kind])[0] if kind in _DETAILS_AFTER else text
+    if kind not in _DETAILS_AFTER:
+        return text
+    summary, _, _details = text.partition(_DETAILS_AFTER[kind])
+    return summary
 
 
 def one_line(text: str) -> str:

@@ -50,7 +50,7 @@ class Lifecycle:
     :param me: this node's identity.
     :param clock: monotonic time.
     :param log: the node's log.
-    :param start: opens the stores and makes the node run; it sets :attr:`running` by calling :meth:`started`.
+    :param start: opens the stores and makes the node run. It has to call :meth:`started`.
     :param leave: hands leadership over and saves the state before an orderly stop, in bounded time.
     :param halt: makes the node refuse new work; called at once when it fails.
     :param close: ends all waiting calls, and closes the stores. Never fails.
@@ -82,13 +82,13 @@ class Lifecycle:
         self._leaving: Deferred[None] | None = None
         self._fails_later = False
         self._tasks: dict[Deferred[Any], None] = {}
-        """In the order of their start, so that they end in the same order in every run."""
+        """An ordered set of the running tasks. They are cancelled in the order of their start, for determinism."""
         self._sleeps: dict[Deferred[None], None] = {}
         self._tasks_cancelled = False
         self._thread: int | None = None
         """The reactor's thread. Until the node runs, the program may still be setting up in another one."""
         self.in_own_context = OwnContext().run
-        """Calls a function of the application, or starts a coroutine that will; see :class:`OwnContext`."""
+        """Calls a function of the application, or starts a coroutine that will call one; see :class:`OwnContext`."""
         self.problems = Problems(me, self.clock, log)
         self.background_tasks = BackgroundTasks(self.clock, self.problems)
         self.waits = Waits(self.clock, self.problems)
@@ -130,17 +130,21 @@ class Lifecycle:
         :raises NodeStopped: if it does not.
         """
         if self.state != "running":
-            raise NodeStopped(self.cause) if self.over else NodeNotStarted()
+            if self.over:
+                raise NodeStopped(self.cause)
+            raise NodeNotStarted()
 
     # Work that ends with the node.
 
     def sleep(self, seconds: float) -> Deferred[None]:
         """Return a Deferred that fires after ``seconds``, in another turn of the reactor.
 
-        :raises NodeStopped: if the node stops first. A task that was running when it was cancelled ends here.
+        :raises NodeStopped: if the node stops first. It is also raised at once after :meth:`cancel_tasks`. That ends a
+            task which could not be cancelled because it was executing at that moment.
         """
         if self._tasks_cancelled:
             raise NodeStopped(self.cause)
+
         sleep = deferLater(cast(IReactorTime, self.clock), seconds, lambda: None)
         self._sleeps[sleep] = None
 
@@ -189,13 +193,17 @@ class Lifecycle:
                     return
                 await self.sleep(_RETRY_SECONDS)
 
-        return self.task(persist()).addErrback(lambda _stopped: None)
+        def ignore_stop(_failure: Failure) -> None:
+            """The task fails only if it was cancelled, or the node stops."""
+
+        return self.task(persist()).addErrback(ignore_stop)
 
     def guard(self, foreign: Deferred[T]) -> Deferred[T]:
-        """Return a Deferred with the outcome of one from a machine, a store or a network.
+        """Return a Deferred with the outcome of ``foreign``, which comes from a state machine, a store or a network.
 
-        The node takes ``CancelledError`` for a sign that it has given up the work itself, but other code can raise that
-        error, too. It becomes a ``RuntimeError``, unless the returned Deferred was cancelled, or the node stops.
+        The node interprets ``CancelledError`` as a sign that it has cancelled the work itself. But foreign code can
+        raise that error, too. So the error is turned into a ``RuntimeError``, unless the returned Deferred was
+        cancelled, or the node is stopping.
         """
         is_cancelled = False
 
@@ -205,10 +213,12 @@ class Lifecycle:
             foreign.cancel()
 
         def ended(result: Any) -> None:
-            has_failed = isinstance(result, Failure)
-            if has_failed and result.check(CancelledError, asyncio.CancelledError) and not (is_cancelled or self.over):
-                error = RuntimeError("CancelledError, although the node has cancelled nothing")
-                error.__cause__, result = result.value, Failure(error)
+            if isinstance(result, Failure) and result.check(CancelledError, asyncio.CancelledError):
+                is_expected = is_cancelled or self.over
+                if not is_expected:
+                    error = RuntimeError("CancelledError, although the node has cancelled nothing")
+                    error.__cause__ = result.value
+                    result = Failure(error)
             if not guarded.called:
                 guarded.callback(result)
 
@@ -233,6 +243,7 @@ class Lifecycle:
             return fail(self.cause or NodeStopped())
         if self.running:
             return succeed(None)
+
         waiter: Deferred[None] = Deferred()
         self._starting.append(waiter)
         if self.state == "new":
@@ -258,6 +269,7 @@ class Lifecycle:
         self._log_cause(error)
         self.cause = error
         self._begin_stop()
+
         starting = self._starting
         self._starting = []
         _ = self._end().addBoth(lambda _: end_all(starting, failure))
@@ -265,8 +277,11 @@ class Lifecycle:
     # Stop.
 
     def fail(self, error: BaseException) -> None:
-        """Stop the node because of an error. It refuses new work at once. Waiting calls fail in a later reactor
-        turn."""
+        """Stop the node because of an error.
+
+        The node refuses new work at once. Waiting calls fail in a later turn of the reactor. While the node is
+        starting, this method raises ``error`` instead, so that the start fails.
+        """
         if self.over or self.state == "new":
             return
         if self.state == "starting":
@@ -290,7 +305,7 @@ class Lifecycle:
         self.fail(error_in(failure))
 
     def broke(self, what: str, error: Exception) -> None:
-        """Stop the node because ``what`` raised an error. All but a ``ConsensusError`` are logged as defects."""
+        """Stop the node because ``what`` raised an error. Unless it is a ``ConsensusError``, log it as a defect."""
         if not isinstance(error, ConsensusError):
             self._log.failure("{what} failed", what=what)
             error = InvariantBroken(f"{what} failed: {type(error).__name__}: {error}")
@@ -303,19 +318,24 @@ class Lifecycle:
             self.clock.callLater(seconds, self.fail, error)
 
     def _log_cause(self, error: BaseException | None) -> None:
-        text = str(error) if isinstance(error, ConsensusError) else f"{type(error).__name__}: {error}"
-        if isinstance(error, ConsensusError) and error.advice:
-            text += f"; {error.advice}"
+        if isinstance(error, ConsensusError):
+            text = str(error)
+            if error.advice:
+                text += f"; {error.advice}"
+        else:
+            text = f"{type(error).__name__}: {error}"
         self._log.critical("node {node} stops: {details}", node=self._me.node_id, details=text)
 
     def shutdown(self) -> Deferred[None]:
         """Stop the node gracefully; fires when it has stopped."""
         done: Deferred[None] = Deferred()
-        _ = self.when_stopped().addCallback(lambda _: done.callback(None) if not done.called else None)
+        _ = self.when_stopped().addCallback(lambda _cause: end_all([done], None))
+
         if self.state == "new":
             self._begin_stop()
             _ = self._end()
         elif self.state == "starting":
+            # Let the start finish first. If it fails, the node stops anyway.
             started: Deferred[None] = Deferred()
             self._starting.append(started)
             _ = started.addCallbacks(lambda _: self._start_leaving(), lambda _: None)
@@ -324,7 +344,7 @@ class Lifecycle:
         return done
 
     def _start_leaving(self) -> None:
-        if self._leaving is None and self.running:  # it may have failed at the very end of its start
+        if self._leaving is None and self.running:  # the node may have failed at the very end of its start
             self._leaving = Deferred.fromCoroutine(self._leave())
             _ = self._leaving.addBoth(self._has_left)
 
@@ -350,7 +370,7 @@ class Lifecycle:
         """
         done: Deferred[None] = Deferred()
 
-        def late() -> None:
+        def timed_out() -> None:
             self._log.critical(
                 "node {node} stops without {what}, which has not closed within {limit:g} s",
                 node=self._me.node_id,
@@ -361,7 +381,7 @@ class Lifecycle:
                 self.cause = StorageFailed("close", what, f"it has not responded within {limit:g} s")
             done.callback(None)
 
-        timer = self.clock.host.callLater(limit, late)
+        timer = self.clock.host.callLater(limit, timed_out)
 
         def closed(result: Any) -> None:
             if isinstance(result, Failure) and result.value is not self.cause:
@@ -374,15 +394,18 @@ class Lifecycle:
         await done
 
     def _end(self) -> Deferred[None]:
-        return self.in_own_context(Deferred.fromCoroutine, self._finish()).addErrback(
-            lambda failure: self._log.failure("Stopping node {node} failed", failure, node=self._me.node_id)
-        )
+        def failed(failure: Failure) -> None:
+            self._log.failure("Stopping node {node} failed", failure, node=self._me.node_id)
+
+        finishing = self.in_own_context(Deferred.fromCoroutine, self._finish())
+        return finishing.addErrback(failed)
 
     async def _finish(self) -> None:
         await self._close()
         cause = self.cause
         self.state = "stopped"
         self._log.info("node {node} has stopped", node=self._me.node_id)
+
         stopped = self._stopped
         self._stopped = []
         end_all(stopped, cause)

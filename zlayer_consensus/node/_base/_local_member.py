@@ -10,7 +10,7 @@ from .._application._initial_members import decode_members
 
 
 class Outside(NamedTuple):
-    """Why an operator has to make a node a member, and what they can do; both as text for people."""
+    """Why a node is outside its cluster, and how an operator can make it a member. Both are human-readable texts."""
 
     reason: str
     remedy: str
@@ -60,4 +60,7 @@ class LocalMember:
     @property
     def cluster_name(self) -> str:
         """The cluster's original name, if this node took part in the bootstrap; else the configured name."""
-        return decode_members(self.identity.origin)[0] if self.identity.origin else self._cluster_name
+        if not self.identity.origin:
+            return self._cluster_name
+        name, _members = decode_members(self.identity.origin)
+        return name

@@ -6,8 +6,8 @@ from ..._util.backoff import backoff
 
 _MIN_REPEAT_SECONDS = 60.0
 _MAX_REPEAT_SECONDS = 600.0
-_SOONER = 6
-"""A changed reason is logged after this fraction (one sixth) of the pause."""
+_NEW_REASON_DIVISOR = 6
+"""If the reason for a wait has changed, the pause before the next log message is divided by this."""
 
 
 class LogLimit:
@@ -21,7 +21,8 @@ class LogLimit:
     __slots__ = ("_logged_at", "_pause", "_pauses", "_reason", "logged", "since")
 
     def __init__(self, now: float, limit: float, longest: float = _MAX_REPEAT_SECONDS) -> None:
-        self.since = self._logged_at = now
+        self.since = now
+        self._logged_at = now
         self.logged = False
         """Whether a line was logged, in which case the end of the wait should be logged too."""
         self._pause = limit
@@ -30,9 +31,12 @@ class LogLimit:
 
     def should_log(self, now: float, reason: str) -> bool:
         """Return whether to log ``reason`` now; if so, it counts as logged."""
-        changed = self.logged and reason != self._reason
-        if now - self._logged_at < (self._pause / _SOONER if changed else self._pause):
+        pause = self._pause
+        if self.logged and reason != self._reason:
+            pause /= _NEW_REASON_DIVISOR
+        if now - self._logged_at < pause:
             return False
+
         self._pause = next(self._pauses)
         self._logged_at = now
         self._reason = reason

@@ -47,7 +47,8 @@ class Observers(Part):
         self._changes: deque[StateChange] = deque()
         self._waits: _Waits[Status] = {}
         self._state_waits: _Waits[None] = {}
-        self._notifying = self._has_stopped = False
+        self._notifying = False
+        self._has_stopped = False
         self.leader_id: int | None = None
         self.role = ""
         self.term: int | None = None
@@ -57,7 +58,7 @@ class Observers(Part):
         """How often this node has learned of a new leader."""
         self.elections = 0
         """The number of terms in which this node was a candidate."""
-        self._candidate_in = 0
+        self._last_election_term = 0
 
     @property
     def is_watched(self) -> bool:
@@ -76,6 +77,7 @@ class Observers(Part):
         """Announce the queued changes, and check the conditions of all waits."""
         if self._notifying or not (self._changes or self._waits or self._has_stopped):
             return
+
         self._notifying = True
         try:
             while self._changes:
@@ -95,35 +97,43 @@ class Observers(Part):
             self._call_all(self._leader_callbacks, None)
 
     def _announce(self, change: StateChange) -> None:
+        self._record_term(change)
+        if change.role.value != self.role:
+            self._announce_role(change)
+        if change.leader_id != self.leader_id:
+            self._announce_leader(change)
+
+    def _record_term(self, change: StateChange) -> None:
         if self.term is not None and change.term - self.term > _HUGE_JUMP:
             self.term_jumps += 1
             self._log.warn("the term jumped from {old} to {new}", old=self.term, new=change.term)
         self.term = change.term
-        if change.role in (Role.CANDIDATE, Role.LEADER) and change.term != self._candidate_in:
-            self._candidate_in = change.term
+
+        if change.role in (Role.CANDIDATE, Role.LEADER) and change.term != self._last_election_term:
+            self._last_election_term = change.term
             self.elections += 1
+
+    def _announce_role(self, change: StateChange) -> None:
         role = change.role.value
-        if role != self.role:
-            self.role = role
-            if change.role is Role.LEADER:
-                self._log.info("node {node} is leader in term {term}", node=self._me.node_id, term=change.term)
-            else:
-                self._log.debug(
-                    "node {node} is {role} in term {term}", node=self._me.node_id, role=role, term=change.term
-                )
-            self._call_all(self._role_callbacks, role)
-        if change.leader_id != self.leader_id:
-            self.leader_id = change.leader_id
-            if change.leader_id is not None:
-                self.leader_changes += 1
-            if change.leader_id not in (None, self._me.node_id):
-                self._log.info(
-                    "node {node} follows node {leader} in term {term}",
-                    node=self._me.node_id,
-                    leader=change.leader_id,
-                    term=change.term,
-                )
-            self._call_all(self._leader_callbacks, change.leader_id)
+        self.role = role
+        if change.role is Role.LEADER:
+            self._log.info("node {node} is leader in term {term}", node=self._me.node_id, term=change.term)
+        else:
+            self._log.debug("node {node} is {role} in term {term}", node=self._me.node_id, role=role, term=change.term)
+        self._call_all(self._role_callbacks, role)
+
+    def _announce_leader(self, change: StateChange) -> None:
+        self.leader_id = change.leader_id
+        if change.leader_id is not None:
+            self.leader_changes += 1
+        if change.leader_id not in (None, self._me.node_id):
+            self._log.info(
+                "node {node} follows node {leader} in term {term}",
+                node=self._me.node_id,
+                leader=change.leader_id,
+                term=change.term,
+            )
+        self._call_all(self._leader_callbacks, change.leader_id)
 
     def publish(self, change: Change) -> None:
         """Pass a change of the state to the subscribers, before the state changes again."""
@@ -139,14 +149,19 @@ class Observers(Part):
             if key not in callbacks:
                 continue  # an earlier callback has unsubscribed it
             try:
-                if (result := self._lifecycle.in_own_context(callback, value)) is not None:
+                result = self._lifecycle.in_own_context(callback, value)
+                if result is not None:
                     check_has_run("the callback", result)
-            except BaseException:  # as a Deferred does: even a SystemExit must not interrupt the node halfway
+            except BaseException:  # like a Deferred, catch even SystemExit: it must not interrupt the node halfway
                 self._lifecycle.background_tasks.failed_once(f"calling {name_of(callback)}", Failure())
 
     def until(self, predicate: Callable[[Status], bool]) -> Deferred[Status]:
         """Return a Deferred that fires with the metrics as soon as ``predicate`` holds for them."""
-        return self._wait(self._waits, lambda metrics: predicate(metrics) and metrics, self.metrics())
+
+        def condition(metrics: Status) -> Status | None:
+            return metrics if predicate(metrics) else None
+
+        return self._wait(self._waits, condition, self.metrics())
 
     def until_state(self, condition: Callable[[], _T]) -> Deferred[_T]:
         """Return a Deferred that fires with the first true result of ``condition``, now or in :meth:`check_state`."""
@@ -193,14 +208,17 @@ def _check_all(waits: _Waits[_T], value: _T) -> None:
 
 
 def _check(waits: _Waits[_T], waiter: Deferred[Any], value: _T) -> None:
+    """Evaluate the condition of one wait, and end the wait if the result is true, or the condition raises."""
     try:
         outcome = waits[waiter](value)
         if not outcome:
             return
-        if isawaitable(outcome) and not isinstance(outcome, Call):  # awaiting a call only explains the mistake
+        # A Call is a valid result. It is awaitable only in order to raise a helpful error if somebody awaits it.
+        if isawaitable(outcome) and not isinstance(outcome, Call):
             raise TypeError(f"a condition must return its result at once, not {outcome!r}")
-    except BaseException:  # the caller's own function, and so the caller's own exception
+    except BaseException:  # the condition is the caller's function, so the caller gets its exception
         outcome = Failure()
+
     if waiter in waits:  # the condition itself may have ended the wait
         del waits[waiter]
         waiter.callback(outcome)
@@ -210,6 +228,7 @@ def _subscribe(callbacks: _Callbacks[_T], callback: Callable[[_T], object]) -> C
     function: object = callback  # an application without type checks may pass anything
     if not callable(function) or iscoroutinefunction(function):
         raise TypeError(f"a callback must be a plain function, because nothing waits for it, not {callback!r}")
+
     key = object()
     callbacks[key] = callback
 

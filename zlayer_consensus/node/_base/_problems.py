@@ -19,9 +19,11 @@ from ._local_member import LocalMember
 from ._log_limit import LogLimit
 
 _REFUSALS_SHOWN: Final = 60.0
+"""How long the refusal of calls is shown as a problem, in seconds."""
 _REPEAT_ERRORS: Final = 600.0
+"""The longest pause between two log lines about the same error, in seconds."""
 _REPEAT_WARNINGS: Final = 86_400.0
-"""The longest pauses between two log lines about the same problem, in seconds."""
+"""The longest pause between two log lines about the same warning, in seconds."""
 
 
 @attrs.frozen(eq=False)
@@ -33,8 +35,9 @@ class ProblemKind:
     :param level: the ``twisted.logger.LogLevel`` of its log lines.
     :param consequence, remedy: as in a :class:`~zlayer_consensus.status.Problem`.
     :param delay: seconds for which it has to last before it is logged. The status shows it at once.
-    :param ended: the rest of the log line when it is over, which may contain ``{subject}``. By default the line says
-        only that it is no longer reported, which also holds if the node has merely ceased to lead.
+    :param ended: what to log after "node N" when the problem is over. It may contain ``{subject}``. The default says
+        only that the node no longer reports the problem. That is true even if the problem persists, and the node has
+        merely lost the leadership, and so cannot see it any more.
     """
 
     name: str
@@ -49,8 +52,9 @@ class ProblemKind:
 class DetectedProblem(NamedTuple):
     """An occurrence of a problem. See :class:`~zlayer_consensus.status.Problem` for ``text`` and ``subject``.
 
-    :param remedy: replaces that of the kind, if it depends on the circumstances.
-    :param failure: the exception behind it. The first of a series is logged with its traceback, as critical.
+    :param remedy: replaces the kind's remedy, if the right one depends on the circumstances.
+    :param failure: the exception that has caused the problem. If failures repeat, only the first one is logged with its
+        traceback, at the level "critical".
     """
 
     kind: ProblemKind
@@ -71,7 +75,7 @@ class DetectedProblem(NamedTuple):
 Check = Callable[[Status], Iterable[DetectedProblem]]
 """Returns the problems that exist now. It is called for every status, so it must be quick and change nothing."""
 
-# The node's place in its cluster.
+# Problems of the node's relation to its cluster.
 
 NO_QUORUM: Final = ProblemKind(
     "no_quorum",
@@ -112,7 +116,7 @@ NOT_READY: Final = ProblemKind(
     delay=60.0,
 )
 
-# Its disk, its application and its process.
+# Problems of the node's disk, application and process.
 
 DISK_FULL: Final = ProblemKind(
     "disk_full",
@@ -161,7 +165,7 @@ SLOW_FUNCTION: Final = ProblemKind(
     "divide the work among several commands",
 )
 
-# The other members.
+# Problems of the other members, and of calls.
 
 LINK_FAILING: Final = ProblemKind(
     "link_failing", ExitCode.HARMLESS, LogLevel.error, "", "check whether the link drops large packets (MTU)"
@@ -242,13 +246,15 @@ UPGRADE_HELD_BACK: Final = ProblemKind(
 )
 
 _Key = tuple[ProblemKind, str]
+"""Identifies a problem: its kind and its subject."""
 
 
 class Problems:
     """Keeps the problems of a node, and logs each when it begins, while it lasts, and when it ends.
 
-    A problem that follows from the node's state is found by a check. One that follows from an event, such as a failed
-    attempt, is reported and later resolved.
+    Problems get here in two ways. One that follows from the node's current state is found by a function that was passed
+    to :meth:`add_check`. One that follows from an event, such as a failed attempt, is passed to :meth:`report`, and
+    later to :meth:`resolve`.
     """
 
     def __init__(self, me: LocalMember, clock: Any, log: Logger) -> None:
@@ -259,7 +265,7 @@ class Problems:
         self._reported: dict[_Key, tuple[DetectedProblem, float]] = {}
         """The problems that were reported, each with the time until which it is shown."""
         self._logged: dict[_Key, tuple[DetectedProblem, LogLimit]] = {}
-        """The problems that the log follows, each as it was found last."""
+        """The problems that have been considered for logging: the latest occurrence of each, and its rate limit."""
 
     def add_check(self, check: Check) -> None:
         """Include the problems that a function finds, from now on."""
@@ -294,38 +300,60 @@ class Problems:
     def find(self, status: Status) -> list[DetectedProblem]:
         """Return all problems that the node has now."""
         now = self._clock.seconds()
-        for key in [key for key, (_, until) in self._reported.items() if until <= now]:
-            self.forget(*key)
-        reported = [found for found, _ in self._reported.values()]
-        return reported + [found for check in self._checks for found in check(status)]
+        expired = [key for key, (_, until) in self._reported.items() if until <= now]
+        for kind, subject in expired:
+            self.forget(kind, subject)
+
+        problems = [found for found, _ in self._reported.values()]
+        for check in self._checks:
+            problems.extend(check(status))
+        return problems
 
     def log(self, status: Status) -> None:
         """Log the problems that have begun or ended, and repeat those that last. Call this every second."""
         current = {(found.kind, found.subject): found for found in self.find(status)}
-        for key in [key for key in self._logged if key not in current]:
+        ended = [key for key in self._logged if key not in current]
+        for key in ended:
             self._log_end(key)
         for found in current.values():
             self._log_if_due(found)
 
     def _log_if_due(self, found: DetectedProblem) -> None:
         kind = found.kind
+        key = (kind, found.subject)
         now = self._clock.seconds()
-        longest = _REPEAT_WARNINGS if kind.exit_code is ExitCode.HARMLESS else _REPEAT_ERRORS
-        before, limit = self._logged.get((kind, found.subject)) or (None, LogLimit(now, kind.delay, longest))
-        self._logged[kind, found.subject] = found, limit
-        failure = found.failure if before is None or before.failure is None else None
-        if not limit.should_log(now, "") and failure is None:
-            return
+
+        new_failure = found.failure
+        if key in self._logged:
+            before, limit = self._logged[key]
+            if before.failure is not None:
+                new_failure = None  # only the first failure of a series is logged with its traceback
+        else:
+            longest = _REPEAT_WARNINGS if kind.exit_code is ExitCode.HARMLESS else _REPEAT_ERRORS
+            limit = LogLimit(now, kind.delay, longest)
+        self._logged[key] = found, limit
+
+        is_due = limit.should_log(now, "")
+        if new_failure is not None:
+            self._emit(found, LogLevel.critical, log_failure=new_failure)
+        elif is_due:
+            self._emit(found, kind.level)
+
+    def _emit(self, found: DetectedProblem, level: Any, **fields: Any) -> None:
         problem = found.problem()
+        if problem.consequence:
+            template = "node {node} {text}. {consequence} What to do: {remedy}"
+        else:
+            template = "node {node} {text}. What to do: {remedy}"
         self._log.emit(
-            kind.level if failure is None else LogLevel.critical,
-            "node {node} {text}. " + ("{consequence} " if problem.consequence else "") + "What to do: {remedy}",
+            level,
+            template,
             node=self._me.node_id,
-            problem=kind.name,
+            problem=found.kind.name,
             text=problem.text,
             consequence=problem.consequence,
             remedy=problem.remedy,
-            **({} if failure is None else {"log_failure": failure}),
+            **fields,
         )
 
     def _log_end(self, key: _Key) -> None:

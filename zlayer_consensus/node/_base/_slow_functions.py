@@ -14,7 +14,8 @@ from ._lifecycle import Lifecycle
 from ._problems import SLOW_FUNCTION, DetectedProblem
 
 _SHOWN_SECONDS: Final = 65.0
-"""A little longer than the stall that the function has caused is shown."""
+"""How long a slow function is shown as a problem. The stall that it has caused is shown for a minute. This is a little
+longer, so that the stall never appears without its cause."""
 
 
 class SlowFunctions:
@@ -39,8 +40,10 @@ class SlowFunctions:
         """
         function = inspect.unwrap(function)
         name = name_of(function)
-        if code := getattr(function, "__code__", None):  # most are lambdas, whose name says little
+        code = getattr(function, "__code__", None)
+        if code:  # most read functions are lambdas, whose name says little
             name += f" ({os.path.basename(code.co_filename)}:{code.co_firstlineno})"
+
         text = f"was blocked for {seconds:.1f} s by the read function {name}"
         if copying >= 0.1:
             text += f", of which {copying:.1f} s went into copying its result"
@@ -48,7 +51,10 @@ class SlowFunctions:
         self._report(DetectedProblem(SLOW_FUNCTION, text, name, remedy))
 
     def blocked(self, function: str, since: float) -> None:
-        """Report a function that the watchdog has found, unless its caller has measured it, and knows more."""
+        """Report a function that the watchdog has found to block the event loop from the time ``since``.
+
+        Nothing is reported if :meth:`applied` or :meth:`read` was called since then, because they give more detail.
+        """
         if self._reported_at < since:
             text = f"was blocked for {self._clock.seconds() - since:.1f} s by {function}"
             remedy = "move what blocks into a task, or into a thread with deferToThread; the node's log has the stack"

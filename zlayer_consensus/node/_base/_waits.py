@@ -12,6 +12,7 @@ _T = TypeVar("_T")
 CHECK_SECONDS: Final = 5.0
 """How often :meth:`Waits.check` has to be called."""
 _LONG_SECONDS: Final = 60.0
+"""A wait that lasts longer than this is reported."""
 
 
 def method_name(target: object, method: str) -> str:
@@ -20,13 +21,16 @@ def method_name(target: object, method: str) -> str:
 
 
 class Waits:
-    """Knows what the node waits for. No wait is ended, because the work may only be slow, and cannot be repeated."""
+    """Tracks the calls for which the node is waiting, and reports those that take too long.
+
+    It never cancels a call, because the work may only be slow, and cannot be repeated.
+    """
 
     def __init__(self, clock: Any, problems: Problems) -> None:
         self._clock = clock
         self._problems = problems
         self._now = 0.0
-        """The time of the last check. It is precise enough, and cheaper than the clock."""
+        """The time of the last check. It serves as the start time of new waits, which saves a call to the clock."""
         self._pending: dict[object, tuple[object, str, float, float]] = {}
         """For each wait: the object, its method, since when, and how much longer than usual it may take."""
         self._reported: list[str] = []
@@ -50,10 +54,16 @@ class Waits:
         self._now = self._clock.seconds()
         late: dict[str, float] = {}
         for key, (target, method, since, extra_seconds) in list(self._pending.items()):
-            if self._now - since > _LONG_SECONDS + CHECK_SECONDS + extra_seconds:
-                if (name := method_name(target, method)) in late:
-                    del self._pending[key]  # otherwise a network that never responds would fill the memory
-                late.setdefault(name, self._now - since - CHECK_SECONDS)
+            waited = self._now - since
+            if waited <= _LONG_SECONDS + CHECK_SECONDS + extra_seconds:
+                continue
+            name = method_name(target, method)
+            if name in late:
+                # Keep one wait for each method. Otherwise a network that never responds would fill the memory.
+                del self._pending[key]
+            else:
+                late[name] = waited - CHECK_SECONDS  # ``since`` can be too early by that much
+
         for name in self._reported:
             if name not in late:
                 self._problems.resolve(BACKGROUND_FAILED, f"waiting for {name}")

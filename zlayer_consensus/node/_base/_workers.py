@@ -1,4 +1,4 @@
-"""Where the methods of an application run: in a thread, or at once on the clock of a test."""
+"""Workers, which run the methods of an application: in a thread, or synchronously if the clock is a test clock."""
 
 from __future__ import annotations
 
@@ -19,21 +19,23 @@ class Worker(Protocol):
     """Runs one job at a time. A job is an iterator, so that a simulation can let time pass between its steps."""
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
-        """Take all steps; fires on the reactor's thread."""
+        """Run a job by exhausting ``steps``. The Deferred fires in the reactor's thread."""
 
     def stack(self) -> list[FrameSummary]:
-        """Return where the job is in the code of the application."""
+        """Return the stack frames of the application's code that the job is executing."""
 
     def interrupt(self) -> None:
-        """Try to end the job, by an exception. The worker gets no further one."""
+        """Try to end the job by raising an exception in it. The worker is given no further job afterwards."""
 
     def stop(self) -> None:
         """Release the worker when its job has ended."""
 
 
 def workers_for(clock: IReactorTime) -> Callable[[str], Worker]:
-    """Return a function that makes a worker with a name: a thread if the clock is a reactor."""
-    return partial(_ThreadWorker, clock) if IReactorFromThreads.providedBy(clock) else lambda _name: _InlineWorker()
+    """Return a function that takes a name and makes a worker. The workers have threads if the clock is a reactor."""
+    if IReactorFromThreads.providedBy(clock):
+        return partial(_ThreadWorker, clock)
+    return lambda _name: _InlineWorker()
 
 
 class _ThreadWorker:
@@ -42,8 +44,9 @@ class _ThreadWorker:
         self._thread: Thread | None = None
         """The thread, while it runs a job."""
         self._was_interrupted = False
-        self._leaving = Lock()
-        """Keeps an interruption from arriving after the job, where it would end the thread without a result."""
+        self._interrupt_lock = Lock()
+        """Held to interrupt the job, and to mark its end. An interruption that arrived after the job would end the
+        thread without a result."""
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
         return self._executor.run(self._work, steps)
@@ -51,9 +54,9 @@ class _ThreadWorker:
     def _work(self, steps: Iterator[None]) -> None:
         self._thread = current_thread()
         try:
-            _take(steps)
+            _exhaust(steps)
         finally:
-            with self._leaving:
+            with self._interrupt_lock:
                 self._thread = None
             if self._was_interrupted:
                 release_log_handlers()
@@ -63,23 +66,24 @@ class _ThreadWorker:
         return [] if thread is None else stack_of(thread)
 
     def interrupt(self) -> None:
-        if self._leaving.acquire(blocking=False):  # otherwise the job is over
+        if self._interrupt_lock.acquire(blocking=False):  # otherwise the job is over
             try:
-                if (thread := self._thread) is not None:
+                thread = self._thread
+                if thread is not None:
                     self._was_interrupted = True
                     interrupt(thread)
             finally:
-                self._leaving.release()
+                self._interrupt_lock.release()
 
     def stop(self) -> None:
         _ = self._executor.stop()
 
 
 class _InlineWorker:
-    """Its jobs have always ended, so there is nothing to inspect, to interrupt or to release."""
+    """Runs each job to its end within :meth:`run`, so there is never one to inspect, to interrupt or to wait for."""
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
-        return execute(_take, steps)
+        return execute(_exhaust, steps)
 
     def stack(self) -> list[FrameSummary]:
         return []
@@ -91,6 +95,6 @@ class _InlineWorker:
         pass
 
 
-def _take(steps: Iterator[None]) -> None:
+def _exhaust(steps: Iterator[None]) -> None:
     for _ in steps:
         pass
