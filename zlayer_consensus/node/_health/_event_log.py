@@ -12,7 +12,7 @@ from .._base._problems import NO_QUORUM, TOKEN_UNUSABLE, DetectedProblem
 from .._members._address_book import AddressBook
 from .._members._peers import Peers
 
-_REASONS = {
+_STEP_DOWN_REASONS = {
     "no_quorum": (LogLevel.warn, "a majority of the voters does not respond"),
     "disk_stalled": (LogLevel.warn, "its disk has not completed a write for {limit:g} s, and the others are ahead"),
     "no_progress": (
@@ -24,6 +24,7 @@ _REASONS = {
     "newer_term": (LogLevel.warn, "{peer} is in a newer term, {term}"),
     "transferred": (LogLevel.info, "it is handing over to {peer}"),
 }
+"""For each reason why a leader steps down: the level and the text of the log line."""
 
 
 class EventLog(Part):
@@ -34,9 +35,12 @@ class EventLog(Part):
         self._core = core
         self._book = book
         self._peers = peers
-        self._limit = node.config.election_timeout_max
+        self._election_timeout = node.config.election_timeout_max
         self._members = Membership()
-        self._checked_at = self._confirmed_at = node.clock.seconds()
+        """The last committed configuration that was logged."""
+        now = node.clock.seconds()
+        self._checked_at = now
+        self._confirmed_at = now
 
     # The quorum.
 
@@ -48,32 +52,38 @@ class EventLog(Part):
     def check_quorum(self, seconds: float) -> None:
         """Report a loss of quorum if no leader was confirmed for ``seconds``. Call this about every second.
 
-        No report begins while this member follows a leader. It would have forgotten a silent leader, and a leader
-        without a quorum steps down, so only this member's own requests are late or lost. A report that has begun lasts
-        until a leader is confirmed.
+        A new report does not begin while this member follows a leader. A follower forgets a silent leader, and a leader
+        without a quorum steps down. So if this member still has a leader, the quorum exists, and only this member's own
+        requests are late or lost. A report that has begun lasts until a leader is confirmed.
         """
-        follows = self._core.leader_id not in (None, self._me.node_id)
+        is_following = self._core.leader_id not in (None, self._me.node_id)
         now = self._clock.seconds()
-        is_lost = self._problems.has(NO_QUORUM)
-        paused = now - self._checked_at > self._limit
+        is_reported = self._problems.has(NO_QUORUM)
+        # Time in which the node itself did not run says nothing about the quorum.
+        was_suspended = now - self._checked_at > self._election_timeout
         self._checked_at = now
-        if self._me.node_id not in self._core.membership.members or self._lifecycle.leaving or (paused and not is_lost):
+
+        needs_quorum = self._me.node_id in self._core.membership.members and not self._lifecycle.leaving
+        is_overdue = now - self._confirmed_at >= seconds
+        if not needs_quorum or (was_suspended and not is_reported):
             self._confirmed_at = now
             self._problems.forget(NO_QUORUM)
-        elif is_lost or (now - self._confirmed_at >= seconds and not follows):
+        elif is_reported or (is_overdue and not is_following):
             self._report_no_quorum()
 
     def _report_no_quorum(self) -> None:
         membership = self._core.membership
         missing = self._peers.missing() & membership.all_voters
-        who = ", ".join(map(self.who, sorted(missing)))
-        reason = "Enough voters respond, but no leader is confirmed"
+        who = ", ".join(map(self.label_of, sorted(missing)))
         if self._problems.has(TOKEN_UNUSABLE):
             reason = "It cannot use the members' token"
         elif not has_quorum(membership, membership.all_voters - missing):
-            reason = f"Missing: {who}. {_needed(membership)}"
+            reason = f"Missing: {who}. {_describe_quorum(membership)}"
         elif missing and self._me.node_id not in membership.all_voters:  # a learner calls no member but the leader
             reason = f"Missing: {who}, which led last"
+        else:
+            reason = "Enough voters respond, but no leader is confirmed"
+
         seconds = self._clock.seconds() - self._confirmed_at
         since = f"{datetime.fromtimestamp(self._wall_clock() - seconds, UTC):%Y-%m-%d %H:%M:%S} UTC"
         text = f"has had no quorum since {since} ({seconds:.0f} s), and refuses writes. {reason}"
@@ -82,9 +92,11 @@ class EventLog(Part):
     def commit_problem(self) -> str:
         """Return why entries do not commit at this leader, once they have waited for an election timeout; else ''."""
         core = self._core
-        if core.commit_wait(self._clock.seconds()) <= self._limit or core.full_members:
+        if core.commit_wait(self._clock.seconds()) <= self._election_timeout or core.full_members:
             return ""
-        durable = {peer: each.match_index for peer, each in core.progress().items()} | {self._me.node_id: core.durable}
+
+        durable = {peer: progress.match_index for peer, progress in core.progress().items()}
+        durable[self._me.node_id] = core.durable
         lacking = [voter for voter in sorted(core.membership.all_voters) if durable[voter] < core.last.index]
         who = ", ".join(map(str, lacking))
         return f"writes do not commit, because these voters have not stored them: {who}{self._peers.quic_hint(lacking)}"
@@ -93,17 +105,17 @@ class EventLog(Part):
         """Log why this node no longer leads."""
         if event.reason == "stopped":
             return
-        level, reason = _REASONS[event.reason]
+        level, reason = _STEP_DOWN_REASONS[event.reason]
         self._log.emit(
             level,
             "node {node} no longer leads: " + reason,
             node=self._me.node_id,
-            peer=self.who(event.peer),
+            peer=self.label_of(event.peer),
             term=self._core.term,
-            limit=self._limit,
+            limit=self._election_timeout,
         )
         if event.reason == "no_quorum":
-            self.check_quorum(self._limit)  # sooner than usual, because an election cannot succeed
+            self.check_quorum(self._election_timeout)  # sooner than usual, because an election cannot succeed
 
     # The members.
 
@@ -113,6 +125,7 @@ class EventLog(Part):
             return
         before = self._members
         self._members = committed
+
         if not before.members:
             changes = ["the members are " + ", ".join(map(_label, committed.members.values()))]
         else:
@@ -126,12 +139,12 @@ class EventLog(Part):
         """Log that a peer has lost entries that it had acknowledged."""
         self._log.critical(
             "{peer} had entries up to {match} and now ends at {last}: its log fell back",
-            peer=self.who(alarm.peer),
+            peer=self.label_of(alarm.peer),
             match=alarm.match_index,
             last=alarm.last_index,
         )
 
-    def who(self, node_id: int) -> str:
+    def label_of(self, node_id: int) -> str:
         """Return a member's id, name and address, for messages."""
         member = self._book.member(node_id)
         return f"node {node_id}" if member is None else _label(member)
@@ -142,14 +155,15 @@ def _label(member: Member) -> str:
     return f"node {member.node_id}{name} at {member.last_address}"
 
 
-def _needed(membership: Membership) -> str:
+def _describe_quorum(membership: Membership) -> str:
     """Say how many voters make a quorum. In a joint configuration, both the old and the new voters need one."""
     if not membership.joint:
         return f"{majority(len(membership.voters))} of {len(membership.voters)} voters are needed"
-    quorums = (
-        f"{majority(len(voters))} of nodes {', '.join(map(str, sorted(voters)))}"
-        for voters in (membership.outgoing, membership.voters)
-    )
+
+    quorums = []
+    for voters in (membership.outgoing, membership.voters):
+        node_ids = ", ".join(map(str, sorted(voters)))
+        quorums.append(f"{majority(len(voters))} of nodes {node_ids}")
     return f"The voters are being changed, which needs {' and '.join(quorums)}"
 
 
@@ -157,28 +171,38 @@ def _changes(before: Membership, after: Membership) -> list[str]:
     """Return the differences between two configurations, one sentence each."""
     changes = []
     for node_id in sorted({*before.members, *after.members}):
-        old = before.members.get(node_id)
-        new = after.members.get(node_id)
-        if new is None:
-            changes.append(f"{_label(before.members[node_id])} was removed from the cluster")
-            continue
-        votes = node_id in after.voters
-        if old is None:
-            changes.append(f"{_label(new)} was added to the cluster as a {'voter' if votes else 'learner'}")
-            continue
-        if votes != (node_id in before.voters):
-            changes.append(f"{_label(new)} is a {'voter' if votes else 'learner'} now")
-        if new.planned and new.peer_address != old.peer_address:
-            changes.append(f"{_label(new)} is to move to {new.peer_address}")
-        if new.last_address != old.last_address:
-            changes.append(f"{_label(new)} was at {old.last_address} before")
-        if new.client_address != old.client_address:
-            changes.append(
-                f"{_label(new)} has clients at {new.client_address} now, and had them at {old.client_address}"
-            )
-        if new.name != old.name:
-            changes.append(f"{_label(new)} was called {old.name} before")
-    for what, was, level in zip(("toolkit level", "application version"), before.levels, after.levels, strict=True):
-        if level != was:
+        changes += _changes_of_member(node_id, before, after)
+
+    level_names = ("toolkit level", "application version")
+    for what, old_level, level in zip(level_names, before.levels, after.levels, strict=True):
+        if level != old_level:
             changes.append(f"the cluster works at {what} {level} now; older versions can no longer take part")
+    return changes
+
+
+def _changes_of_member(node_id: int, before: Membership, after: Membership) -> list[str]:
+    """Return how one member differs between two configurations. It must be in at least one of them."""
+    if node_id not in after.members:
+        return [f"{_label(before.members[node_id])} was removed from the cluster"]
+
+    new = after.members[node_id]
+    label = _label(new)
+    is_voter = node_id in after.voters
+    role = "voter" if is_voter else "learner"
+    if node_id not in before.members:
+        return [f"{label} was added to the cluster as a {role}"]
+
+    old = before.members[node_id]
+    was_voter = node_id in before.voters
+    changes = []
+    if is_voter != was_voter:
+        changes.append(f"{label} is a {role} now")
+    if new.planned and new.peer_address != old.peer_address:
+        changes.append(f"{label} is to move to {new.peer_address}")
+    if new.last_address != old.last_address:
+        changes.append(f"{label} was at {old.last_address} before")
+    if new.client_address != old.client_address:
+        changes.append(f"{label} has clients at {new.client_address} now, and had them at {old.client_address}")
+    if new.name != old.name:
+        changes.append(f"{label} was called {old.name} before")
     return changes

@@ -16,14 +16,15 @@ from .._snapshots._transfer import SnapshotReceiver
 from .._state._applied import AppliedState
 from ._event_log import EventLog
 
-_FASTER = 4
+_NOT_READY_SPEEDUP = 4
 """Barriers start this many times as often while the node is not ready."""
 
 
 class Readiness(Part):
     """Repeats a linearizable barrier, which shows whether this node has everything that the cluster has committed.
 
-    A barrier is complete when all entries that were committed before it started are applied and durable here. It uses
+    A *barrier* asks the leader for a read index, as a linearizable read does. It is complete when all entries up to
+    that index are applied and durable here. The node is ready while it has a recent complete barrier. A barrier uses
     the leader's regular heartbeats, so it costs an idle follower one small message a second.
 
     :param why_no_methods: returns why the application's methods do not work at this node yet, or an empty string.
@@ -49,46 +50,56 @@ class Readiness(Part):
         self._event_log = event_log
         self._why_no_methods = why_no_methods
         longest = node.config.election_timeout_max
-        self._valid = 2 * longest
+        self._valid_seconds = 2 * longest
+        """For how many seconds after its start a barrier shows that the node is ready."""
         self._interval = min(node.config.barrier_interval_ms / 1000, longest / 3)
-        self._asking = False
-        self._open: deque[tuple[float, int]] = deque()
+        self._is_requesting = False
+        """Whether a request for a read index is under way."""
+        self._pending: deque[tuple[float, int]] = deque()
         """The barriers that are not complete: when each started, and its read index."""
-        self._complete = float("-inf")
+        self._complete_started_at = float("-inf")
         """When the newest complete barrier started."""
 
     def start(self) -> None:
         """Start a barrier, and repeat that regularly."""
         if not self._interval:
             return
-        pause = self._interval / _FASTER if self.why_not() else self._interval
+
+        pause = self._interval
+        if self.why_not():
+            pause /= _NOT_READY_SPEEDUP
         self._clock.callLater(pause, self.start)
-        if not self._asking:
-            self._ask()
-        self._event_log.check_quorum(self._valid)
-        if self._complete > float("-inf"):
+
+        if not self._is_requesting:
+            self._start_barrier()
+        self._event_log.check_quorum(self._valid_seconds)
+        if self._complete_started_at > float("-inf"):
             self._check_level()
 
     def _check_level(self) -> None:
-        """Stop in a cluster that is too old. A blank node that a leader has added knows that once it has caught up."""
+        """Stop the node if the cluster's toolkit level is too old for it.
+
+        A node that was added with an empty log knows the current level only once it has caught up.
+        """
         try:
             self._core.membership.levels.check_supported()
         except ClusterTooOld as error:
             self._lifecycle.fail(error)
 
-    def _ask(self) -> None:
-        self._asking = True
+    def _start_barrier(self) -> None:
+        self._is_requesting = True
         token: Deferred[int] = Deferred()
         started = self._clock.seconds()
-        _ = token.addCallbacks(self._asked, lambda _: None, callbackArgs=(started,)).addBoth(self._ask_ended)
+        _ = token.addCallbacks(self._got_read_index, lambda _failure: None, callbackArgs=(started,))
+        _ = token.addBoth(self._request_ended)
         self._driver.read(token, lazy=True)
 
-    def _asked(self, index: int, started: float) -> None:
-        self._open.append((started, index))
+    def _got_read_index(self, index: int, started: float) -> None:
+        self._pending.append((started, index))
         self._event_log.confirmed()
 
-    def _ask_ended(self, _: None) -> None:
-        self._asking = False
+    def _request_ended(self, _: None) -> None:
+        self._is_requesting = False
 
     def why_not(self) -> str:
         """Return why this node is not ready, as text for people, or an empty string if it is ready."""
@@ -96,49 +107,70 @@ class Readiness(Part):
             return self._lifecycle.why_not_running
         if self._lifecycle.leaving:
             return "the node is stopping"
-        core = self._core
-        me = self._me.node_id
         if self._state.why_unreadable:
             return self._state.why_unreadable
+
         lag = self._lag()
-        if lag and self._receiver.waits_for_room():
-            return "it has no disk space for the snapshot that it needs"
-        if lag and (arriving := self._receiver.under_way()):
-            return arriving
-        if me not in core.membership.members:
-            if self._me.missing_members:
-                return f"it cannot create the cluster without {', '.join(self._me.missing_members)}"
-            return self._me.outside.reason if self._me.outside else "the node is not a member of a cluster yet"
+        if lag:
+            if self._receiver.waits_for_room():
+                return "it has no disk space for the snapshot that it needs"
+            snapshot_progress = self._receiver.under_way()
+            if snapshot_progress:
+                return snapshot_progress
+
+        core = self._core
+        if self._me.node_id not in core.membership.members:
+            return self._why_no_member()
         if core.distrusted:
             return "its log lacks entries that it had acknowledged, so it does not count towards a quorum"
         if self._state.replacing:
             return "a snapshot from the leader is replacing its state"
-        becomes_voter = core.membership.auto_promote | core.membership.voters - core.committed_membership.all_voters
+
+        uncommitted_voters = core.membership.voters - core.committed_membership.all_voters
+        future_voters = core.membership.auto_promote | uncommitted_voters
         reason = lag or self._event_log.commit_problem() or self._why_no_methods()
-        return reason or ("it is being made a voter" if me in becomes_voter else "")
+        if reason:
+            return reason
+        if self._me.node_id in future_voters:
+            return "it is being made a voter"
+        return ""
+
+    def _why_no_member(self) -> str:
+        if self._me.missing_members:
+            return f"it cannot create the cluster without {', '.join(self._me.missing_members)}"
+        if self._me.outside:
+            return self._me.outside.reason
+        return "the node is not a member of a cluster yet"
 
     def has_passed_barrier(self, since: float = float("-inf")) -> bool:
-        """Return whether a barrier is complete that has started after a time; by default, whether any is."""
+        """Return whether a barrier that started after the time ``since`` is complete. By default, any one counts."""
         _ = self._lag()  # notes the barriers that have become complete
-        return self._complete > since and not self._state.why_unreadable
+        return self._complete_started_at > since and not self._state.why_unreadable
 
     def _lag(self) -> str:
         """Return why no recent barrier is complete, or an empty string if one is."""
         now = self._clock.seconds()
         reached = min(self._state.index, self._core.durable)
-        while self._open and (self._open[0][1] <= reached or now - self._open[0][0] > self._valid):
-            started, index = self._open.popleft()
+        while self._pending:
+            started, index = self._pending[0]
             if index <= reached:
-                self._complete = started
-        if now - self._complete <= self._valid:
+                self._complete_started_at = started
+            elif now - started <= self._valid_seconds:
+                break  # this barrier may still become complete in time
+            self._pending.popleft()
+
+        if now - self._complete_started_at <= self._valid_seconds:
             return ""
         if not self._interval:
             return "barrier_interval_ms is 0, so that the node never checks whether it is up to date"
-        if self._open:
-            return f"it has not applied the last {self._open[-1][1] - reached} entries that the cluster has committed"
+        if self._pending:
+            _, newest_index = self._pending[-1]
+            return f"it has not applied the last {newest_index - reached} entries that the cluster has committed"
         if self._core.leader_id is None:
-            # Without the addresses: anybody may read this.
-            return "its cluster looks for it at another address" if self._book.sought_at() else "no leader is known"
+            if self._book.wrong_own_address():
+                # The text does not name the addresses, because even unauthenticated clients can read it.
+                return "its cluster looks for it at another address"
+            return "no leader is known"
         if self._core.role is Role.LEADER:
             return "no majority has confirmed yet that it leads"
         return f"node {self._core.leader_id}, the last known leader, has not yet said what is committed"

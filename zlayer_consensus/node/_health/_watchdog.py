@@ -13,16 +13,18 @@ from .._base._context import NodeContext, Part
 from ._loop_lag import LoopProbe
 
 _STEP_SECONDS: Final = 0.4
-"""The probe must be late by two steps. It is due at most 0.25 s after the loop was blocked, which makes a second."""
+"""The watchdog acts when the probe is late by two such steps. The probe is due at most 0.25 s after the loop was
+blocked, so a blocking function is found within about a second."""
 _REPEAT_SECONDS: Final = 600.0
 """The stack of one function is logged at most this often."""
 
 _log = Logger(namespace="zlayer_consensus.node")
-"""Not the node's own log: that belongs to the loop's thread, and clients without rights can read its events."""
+"""The watchdog does not use the node's own log, which may be used only in the reactor's thread. Besides, clients
+without permissions can read that log's events, and must not see a stack."""
 
 
 class Watchdog(Part):
-    """Watches the calls of a probe. It does nothing without a real reactor, or if the probe is off.
+    """Notices when a ``LoopProbe`` is overdue. It does nothing without a real reactor, or if the probe is off.
 
     It cannot see C code that holds the GIL. That, and a suspended process, are reported only as a stall.
     """
@@ -53,21 +55,30 @@ class Watchdog(Part):
         self._thread.start()
 
     def _watch(self, loop: Thread) -> None:
-        """Wait in two steps: the first also ends late if the whole process was suspended, but then the loop goes on."""
-        found_at = None
+        """Wait until the probe is overdue, then report the function that the thread ``loop`` is executing.
+
+        The wait has two steps. After the whole process was suspended, the probe looks overdue at the end of the first
+        step, although nothing blocks the loop. The second step gives the loop time to run the probe.
+        """
+        reported_due = None
         while True:
             due = self._probe.due
-            if self._stopped.wait(max(0.0, due - self._clock.seconds()) + _STEP_SECONDS):
+            until_due = max(0.0, due - self._clock.seconds())
+            if self._stopped.wait(until_due + _STEP_SECONDS):
                 return
-            if self._probe.due != due or found_at == due:
-                continue
+            if self._probe.due != due or reported_due == due:
+                continue  # the probe has run, or this stall was already reported
+
             since = self._clock.seconds() - _STEP_SECONDS
             if self._stopped.wait(_STEP_SECONDS):
                 return
-            if (call := blocking_call(loop)) is not None and self._probe.due == due:
-                found_at = due
-                self._reactor.callFromThread(self._report, call[0], since)
-                self._log_stack(*call)
+
+            call = blocking_call(loop)
+            if call is not None and self._probe.due == due:
+                function, stack = call
+                reported_due = due
+                self._reactor.callFromThread(self._report, function, since)
+                self._log_stack(function, stack)
 
     def _log_stack(self, function: str, stack: str) -> None:
         now = self._clock.seconds()

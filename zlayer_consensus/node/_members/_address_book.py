@@ -32,10 +32,12 @@ _RETRY_TO = 5.0
 class AddressBook(Part):
     """Keeps the members, the current leader, and the address at which each member responds.
 
-    A member is looked for at several addresses, in this order: the one in the log, the hints given to this node, and
-    the address before the last change. A node's claim about its own peer address does not count, because the node may
-    run on a copy of the member's data. The leader's claim does count: a majority has accepted it as the member. If a
-    member responds at another address than the one in the log, the leader corrects the log.
+    A member is looked for at several addresses, in this order: the one in the log, the *hints* (addresses from this
+    node's configuration), and the member's address before its last change. If a member responds at another address than
+    the one in the log, the leader corrects the log.
+
+    A node's claim about its own peer address is not trusted, because the node may run on a copy of the member's data.
+    The exception is the leader, because a majority has accepted it as that member.
 
     :param correct: asks the leader to correct a member's address in the log.
     """
@@ -56,16 +58,18 @@ class AddressBook(Part):
         self._correct = correct
         self._members: dict[int, Member] = {}
         """All present and former members. A removed member must still be notified of its removal."""
-        self._listed_ids: dict[str, int] = {}
-        self._named: dict[str, str] = {}
+        self._hinted_ids: dict[str, int] = {}
+        """The node ids that the hints give, by member name."""
+        self._named_hints: dict[str, str] = {}
         """Hints: peer addresses by member name."""
-        self._unnamed: tuple[str, ...] = ()
+        self._unnamed_hints: tuple[str, ...] = ()
         """Hints: peer addresses whose members are not known."""
         self._found_at: dict[int, tuple[str, str]] = {}
         """By node id: the member's address in the log, and the one at which it was found instead."""
-        self._sought: set[int] = set()
+        self._searching_for: set[int] = set()
         """The members for which a search is under way."""
         self._leader_id: int | None = None
+        """The leader at the last call of :meth:`search`."""
 
     # The members.
 
@@ -80,7 +84,8 @@ class AddressBook(Part):
 
     def leader(self) -> Member | None:
         """Return the leader, if it is known."""
-        return None if self._core.leader_id is None else self.member(self._core.leader_id)
+        leader_id = self._core.leader_id
+        return None if leader_id is None else self.member(leader_id)
 
     def not_leader(self, leader_id: int | None = None) -> NotLeader:
         """Return a ``NotLeader`` with the leader's addresses, which come from the configuration only (A-30)."""
@@ -88,7 +93,9 @@ class AddressBook(Part):
         if leader_id is None or leader_id == self._me.node_id:
             return NotLeader()
         member = self.member(leader_id)
-        return NotLeader(leader_id, *((member.peer_address, member.client_address) if member else ()))
+        if member is None:
+            return NotLeader(leader_id)
+        return NotLeader(leader_id, member.peer_address, member.client_address)
 
     # Their addresses.
 
@@ -99,44 +106,55 @@ class AddressBook(Part):
         :param unnamed: peer addresses whose members are not known.
         """
         for member in listed:
-            self._named[member.name], self._listed_ids[member.name] = member.peer_address, member.node_id
-        self._unnamed = tuple(dict.fromkeys([*unnamed, *self._unnamed]))
+            self._named_hints[member.name] = member.peer_address
+            self._hinted_ids[member.name] = member.node_id
+        self._unnamed_hints = tuple(dict.fromkeys([*unnamed, *self._unnamed_hints]))
         self.search()
 
     def candidates(self, name: str, logged: str, former: str = "") -> list[str]:
-        """Return the addresses at which a member may be found, the best first."""
+        """Return the addresses at which a member may be found, the best first.
+
+        :param logged: the member's address in the log.
+        :param former: its address before the last change, if any.
+        """
         members = {member.name: member.peer_address for member in self._core.membership.members.values()}
-        # A hint under a name that no member has may belong to any member: names in the log can be older.
-        # But a member that was removed must not be called, or it would learn each new token.
+
+        # If no member has the name of a hint, the hint may be for any member, because the names in the log can be older
+        # than those in the hints. But a member that was removed must not be called, or it would learn each new token.
         removed = self._core.membership.tombstones
-        non_members = [
+        unmatched = [
             address
-            for each, address in self._named.items()
-            if each not in members and self._listed_ids[each] not in removed
+            for hint_name, address in self._named_hints.items()
+            if hint_name not in members and self._hinted_ids[hint_name] not in removed
         ]
-        others = {address for each, address in members.items() if each != name}
-        unnamed = [address for address in self._unnamed if address not in others]
-        known = (logged, self._named.get(name, ""), *unnamed, *non_members, former)
-        return [address for address in dict.fromkeys(known) if address]
+
+        of_other_members = {address for other_name, address in members.items() if other_name != name}
+        unnamed = [address for address in self._unnamed_hints if address not in of_other_members]
+
+        addresses = (logged, self._named_hints.get(name, ""), *unnamed, *unmatched, former)
+        return [address for address in dict.fromkeys(addresses) if address]
 
     def address(self, member: Member) -> str:
         """Return the best known address of a member."""
         if member.node_id == self._me.node_id:
             return self._me.address
         logged, actual = self._found_at.get(member.node_id, ("", ""))
-        return actual if logged == member.peer_address else member.last_address
+        if logged == member.peer_address:  # otherwise the log has changed since the member was found
+            return actual
+        return member.last_address
 
-    def sought_at(self) -> str:
-        """Return where the cluster looks for this node, if that is why the node has no leader; else an empty string."""
+    def wrong_own_address(self) -> str:
+        """Return this node's address in the log, if the node is elsewhere and has no leader; else an empty string."""
         own = self._core.membership.members.get(self._me.node_id)
-        if own is None or self._core.leader_id is not None or self._me.address in (own.peer_address, own.last_address):
+        if own is None or self._core.leader_id is not None:
+            return ""
+        if self._me.address in (own.peer_address, own.last_address):
             return ""
         return own.last_address
 
     def remedy(self) -> str:
-        """Return what an operator can do if the cluster looks for this node in the wrong place; else an empty
-        string."""
-        if not self.sought_at():
+        """Return what an operator can do about :meth:`wrong_own_address`; empty if the address is not wrong."""
+        if not self.wrong_own_address():
             return ""
         return (
             f"zconsensus member move {self._me.node_id} {self._me.address}; if the others have no leader either, write "
@@ -152,7 +170,7 @@ class AddressBook(Part):
 
         :param node_id: the expected node; 0 for any.
         :param members: the encoded list of initial members, if this node is bootstrapping a cluster.
-        :param name: the expected node's name, if it is known. With TLS, nobody else is asked.
+        :param name: the expected node's name, if it is known. With TLS, the handshake then fails for any other node.
         :param timeout: seconds to wait for the reply; by default as for a heartbeat.
         :raises ConsensusError: any error of the network.
         """
@@ -175,8 +193,11 @@ class AddressBook(Part):
         :raises MembershipRefused: if nobody responds there (``unreachable``), or somebody else does (``wrong_node``).
         """
         reply = await self._who_is_at(node_id, address, name, timeout)
-        if reply.node_id != node_id and not (self._needs_new_id(reply) and follows(node_id, reply.node_id)):
-            raise _wrong_node(f"node {reply.node_id}", node_id, address)
+        if reply.node_id != node_id:
+            # A node without data still has its former id, until it learns the new one that the cluster gives it.
+            is_successor = self._needs_new_id(reply) and follows(node_id, reply.node_id)
+            if not is_successor:
+                raise _wrong_node(f"node {reply.node_id}", node_id, address)
         if incarnation and reply.incarnation != incarnation:
             raise _wrong_node(f"a node {node_id} with another data directory", node_id, address)
         if reply.cluster_id not in (b"", self._me.identity.cluster_id):
@@ -186,16 +207,18 @@ class AddressBook(Part):
     async def id_at(self, address: str, name: str, timeout: float) -> int:
         """Return the id of the node at an address, which must have a certain name.
 
-        If it has no data, and its own id was removed, this is the new id that it is given, or has just been given.
+        If the node has no data, and its configured id belongs to a removed member, it needs a new id. The result is
+        then the id under which it was just added, or else the one that it is going to get.
 
         :raises MembershipRefused: as for :meth:`verify`.
         """
-        # Ask for any name: with TLS, another name would fail the handshake, which hides who is there.
+        # Do not require the name. With TLS, another node would fail the handshake, and the error could not name it.
         reply = await self._who_is_at(name, address, "", timeout)
         if reply.name != name:
             raise _wrong_node(f"node {reply.node_id} ({reply.name})", name, address)
         if not self._needs_new_id(reply):
             return reply.node_id
+
         ids = {member.incarnation: member.node_id for member in self._core.membership.members.values()}
         return ids.get(reply.incarnation) or self.successor_id(reply.node_id)
 
@@ -211,7 +234,7 @@ class AddressBook(Part):
         return not reply.cluster_id and reply.node_id in self._core.membership.tombstones
 
     async def find(self, member: Member) -> IdentifyReply:
-        """Return the identity of a member, from where it responds: at its address, or wherever else it may be.
+        """Ask a member for its identity: at its best known address, and if that fails, at its other addresses.
 
         :raises MembershipRefused: if it does not respond anywhere.
         """
@@ -228,17 +251,25 @@ class AddressBook(Part):
         :param address: where it is, if the caller knows that. Otherwise it is looked for at all known addresses.
         :raises MembershipRefused: as for :meth:`verify`, or if the member has its data (``invalid``).
         """
-        known = self.address(member)
+        addresses = [self.address(member)]
+        if address:
+            addresses.append(address)
+        else:
+            addresses += self._addresses_of(member)
+
+        # Ask at all addresses, even after a success: the member may still run with its data at a later one.
         refusals = []
         found = []
-        # All addresses are asked, since the member may run with its data at a later one.
-        for each in dict.fromkeys([known, *([address] if address else self._addresses_of(member))]):
+        for candidate in dict.fromkeys(addresses):
             try:
-                found.append((each, await self._verify_lost(member, each)))
+                reply = await self._verify_lost(member, candidate)
             except MembershipRefused as error:
                 if error.reason == "invalid":
                     raise
                 refusals.append(error)
+            else:
+                found.append((candidate, reply))
+
         if found:
             return found[0]
         if address:
@@ -247,43 +278,43 @@ class AddressBook(Part):
         raise MembershipRefused(refusals[0].reason, detail)
 
     async def _verify_lost(self, member: Member, address: str) -> IdentifyReply:
-        """With TLS, only the member itself can respond, since its certificate has its name."""
+        """Check that the node at ``address`` is ``member`` without its data; return the node's identity.
+
+        With TLS, only the member itself can respond, because its certificate contains its name.
+        """
         node_id = member.node_id
         reply = await self._who_is_at(node_id, address, member.name)
         if reply.incarnation == member.incarnation:
             raise MembershipRefused("invalid", f"node {node_id} has its data, and runs at {address}")
-        difference = self._difference(member, reply)
+        difference = self._why_not_lost_member(member, reply)
         if difference:
             raise _wrong_node(f"node {reply.node_id} ({reply.name}), which {difference},", node_id, address)
         return reply
 
-    def _difference(self, member: Member, reply: IdentifyReply) -> str:
-        """Return why a node is not a member that has lost its data; empty if everything that identifies it matches."""
+    def _why_not_lost_member(self, member: Member, reply: IdentifyReply) -> str:
+        """Return why the replying node cannot be ``member`` after a loss of its data; an empty string if it can."""
         if reply.cluster_id:
             return "has data"
         if reply.name != member.name:
             return f"is not called {member.name}"
-        # The configuration of a successor may still have the id of one of its predecessors.
+        # If the member was replaced before, its configuration file may still have one of its earlier ids.
         if not follows(member.node_id, reply.node_id):
             return "has another id"
         # The configured name counts, too: after a restore, the cluster may have been given another one.
-        if reply.cluster_name_digest not in map(name_digest, (self._me.cluster_name, self._config.cluster_name)):
+        cluster_names = (self._me.cluster_name, self._config.cluster_name)
+        if reply.cluster_name_digest not in map(name_digest, cluster_names):
             return f"has another cluster_name than {self._me.cluster_name!r}"
-        if reply.members:  # it follows no leader meanwhile
+        if reply.members:  # while it is bootstrapping, it would not follow this leader
             return "is waiting to bootstrap a cluster"
         return ""
 
     async def _who_is_at(self, node_id: int | str, address: str, name: str, timeout: float = 0.0) -> IdentifyReply:
         """Return the identity of the node at an address where ``node_id``, an id or a name, is expected."""
+        # The requests name no node id, because a node logs a warning if it gets a message for another node.
         try:
-            # Ask for any node, because a node that gets a message for another one logs a warning.
-            if (
-                name
-                and isinstance(node_id, int)
-                and self._named.get(name) != address
-                and address in self._named.values()
-            ):
-                # So does one whose TLS handshake fails. Without the name, a reply can only rule the node out.
+            if name and isinstance(node_id, int) and self._is_hint_for_another(address, name):
+                # A node also logs a warning if a TLS handshake fails because of the name. So first ask without the
+                # name. That reply is not authenticated as the member's, so it can only show that another node is there.
                 reply = await self.identify(address, timeout=timeout)
                 if not follows(node_id, reply.node_id):
                     return reply
@@ -299,23 +330,32 @@ class AddressBook(Part):
             reason = error.reason if isinstance(error, PeerUnreachable) else str(error)
             raise MembershipRefused("unreachable", f"node {node_id} does not respond at {address}: {reason}") from error
 
+    def _is_hint_for_another(self, address: str, name: str) -> bool:
+        """Return whether the hints have this address, but not for the member called ``name``."""
+        return self._named_hints.get(name) != address and address in self._named_hints.values()
+
     # The search for members that have moved.
 
     def search(self) -> None:
-        """Search for members whose address in the log may be wrong. Call this when the log or the hints have
-        changed."""
-        members = self._core.membership.members.values() if self._lifecycle.running else ()
-        for member in members:
-            if not self._is_settled(member):
-                self._start_search(member)
+        """Search for members whose address in the log may be wrong.
+
+        Call this when the log or the hints have changed.
+        """
+        if self._lifecycle.running:
+            for member in self._core.membership.members.values():
+                if not self._is_settled(member):
+                    self._start_search(member)
+
         leader_id = self._core.leader_id
-        before = self._leader_id
+        previous_leader_id = self._leader_id
         self._leader_id = leader_id
-        if leader_id is None or leader_id in (before, self._me.node_id):
+        if leader_id is None or leader_id in (previous_leader_id, self._me.node_id):
             return
-        # Find a leader that has moved before requests are forwarded to its old address.
+
+        # There is a new leader. If it has moved, find it before requests are forwarded to its old address.
         leader = self._core.membership.members.get(leader_id)
-        if leader is not None and leader_id in self._sought:  # the search under way may be pausing
+        if leader is not None and leader_id in self._searching_for:
+            # A search is under way, but may be in a long pause, so ask once more right now.
             _ = self._lifecycle.background(lambda: self._locate(leader), "looking for the leader")
         self.unreachable(leader_id)
 
@@ -331,18 +371,23 @@ class AddressBook(Part):
     def _is_settled(self, member: Member) -> bool:
         """Return whether nothing contradicts a member's address in the log, so that no search is necessary."""
         if member.node_id == self._me.node_id:
-            return self._is_own_entry_right(member)
-        return not member.planned and self._named.get(member.name, member.peer_address) == member.peer_address
+            return self._are_own_addresses_logged(member)
+        if member.planned:
+            return False
+        hint = self._named_hints.get(member.name)
+        return hint is None or hint == member.peer_address
 
-    def _is_own_entry_right(self, own: Member) -> bool:
+    def _are_own_addresses_logged(self, own: Member) -> bool:
         """Return whether the log has this node's addresses.
 
-        The node decides on its own client address, but on its peer address only while it leads.
+        A node may always correct its own client address. It may correct its peer address only while it leads.
         """
         if self._leads_elsewhere(own):
             return False
         if own.planned:
-            return not (self._is_alone() and own.peer_address == self._me.address)
+            # The other members find out when a planned move is complete. A single member has to do that itself.
+            has_arrived_alone = self._is_alone() and own.peer_address == self._me.address
+            return not has_arrived_alone
         return self._me.client_address in ("", own.client_address)
 
     def _leads_elsewhere(self, own: Member) -> bool:
@@ -354,33 +399,46 @@ class AddressBook(Part):
 
     def _start_search(self, member: Member) -> None:
         node_id = member.node_id
-        if node_id not in self._sought:
-            self._sought.add(node_id)
+        if node_id not in self._searching_for:
+            self._searching_for.add(node_id)
             searching = self._lifecycle.background(lambda: self._search(node_id), "looking for a member")
-            _ = searching.addBoth(lambda _: self._sought.discard(node_id))
+            _ = searching.addBoth(lambda _: self._searching_for.discard(node_id))
 
     async def _search(self, node_id: int) -> None:
         """Search for a member until it responds at its address in the log, and have the log corrected."""
         delays = backoff(_RETRY_FROM, _RETRY_TO)
-        while (member := self._core.membership.members.get(node_id)) is not None:
-            found = await (self._locate_self(member) if node_id == self._me.node_id else self._locate(member))
+        while True:
+            member = self._core.membership.members.get(node_id)
+            if member is None:
+                return
+
+            found: str | None
+            if node_id == self._me.node_id:
+                found = await self._locate_self(member)
+            else:
+                found = await self._locate(member)
             if found == member.peer_address and self._is_settled(member):
                 return
+
             if found and (node_id == self._me.node_id or found != member.last_address):
                 # The search goes on if there is no leader, the leader disagrees, or another change is under way.
                 with suppress(ConsensusError):
                     await self._correct(node_id, found)
+
             self._lifecycle.check_running()
             await self._lifecycle.sleep(next(delays))
 
     async def _locate_self(self, own: Member) -> str:
-        """Return this node's own address if it may decide on it, or else the one in the log."""
+        """Return the peer address that the log should have for this node.
+
+        That is the address in the log, unless this node leads from another one, and can reach itself there.
+        """
         if not self._leads_elsewhere(own):
             return own.peer_address
         if not self._is_alone():
             try:
                 await self.verify(own.node_id, self._me.address, own.incarnation, own.name)
-            except MembershipRefused:  # its configuration may be wrong
+            except MembershipRefused:  # the address in this node's configuration may be wrong
                 return own.peer_address
         return self._me.address
 
@@ -388,27 +446,32 @@ class AddressBook(Part):
         """Ask at all known addresses at once, and use the best one at which the member has responded so far.
 
         The member can be called as soon as one address has responded; dead addresses delay nothing.
+
+        :return: the best address, once all requests have ended; None if the member has responded nowhere.
         """
-        node_id, logged, candidates = member.node_id, member.peer_address, self._addresses_of(member)
+        node_id = member.node_id
+        logged = member.peer_address
+        candidates = self._addresses_of(member)
         before = self.address(member)
-        right = set[str]()
+        responding: set[str] = set()
 
         def responded(_: IdentifyReply, address: str) -> None:
-            right.add(address)
-            self._found_at[node_id] = logged, next(each for each in candidates if each in right)
+            responding.add(address)
+            best = min(responding, key=candidates.index)
+            self._found_at[node_id] = logged, best
 
-        asked = [
-            Deferred.fromCoroutine(self.verify(node_id, address, member.incarnation, member.name)).addCallback(
-                responded, address
-            )
-            for address in candidates
-        ]
+        asked = []
+        for address in candidates:
+            verifying = Deferred.fromCoroutine(self.verify(node_id, address, member.incarnation, member.name))
+            asked.append(verifying.addCallback(responded, address))
+
         outcomes: list[tuple[bool, Any]] = await DeferredList(asked, consumeErrors=True)
         for succeeded, outcome in outcomes:
             if not succeeded and not outcome.check(MembershipRefused):
                 outcome.raiseException()
-        if not right:
+        if not responding:
             return None
+
         found = self.address(member)
         if found not in (logged, before):
             self._log.info(

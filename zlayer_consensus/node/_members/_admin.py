@@ -46,7 +46,7 @@ from ._address_book import AddressBook
 
 _T = TypeVar("_T")
 _CATCH_UP_BYTES_PER_SECOND = 10_000_000
-"""The slowest transfer of a snapshot for which the default timeout allows: that over a link of 100 Mbit/s."""
+"""The default timeout for adding a member assumes that a snapshot is sent at least this fast, about 100 Mbit/s."""
 
 
 class _Budget:
@@ -63,10 +63,10 @@ class _Budget:
     def limit(self, waiting: Deferred[Any], error: ConsensusError) -> Deferred[Any]:
         """Fail ``waiting`` with ``error`` when the time is up."""
 
-        def over(result: Any, _seconds: float) -> Any:
+        def timed_out(result: Any, _seconds: float) -> Any:
             return Failure(error) if isinstance(result, Failure) else result
 
-        return waiting.addTimeout(self.left(), self._clock, onTimeoutCancel=over)
+        return waiting.addTimeout(self.left(), self._clock, onTimeoutCancel=timed_out)
 
 
 class Admin(Part):
@@ -102,11 +102,17 @@ class Admin(Part):
         check_timeout(timeout)
         self._lifecycle.check_running()
         if timeout is None:
-            timeout = self._config.effective_proposal_timeout
-            if isinstance(operation, ops.AddLearner | ops.AddVoter):
-                transfer = self._observers.metrics().snapshot_bytes // _CATCH_UP_BYTES_PER_SECOND
-                timeout += self._config.effective_snapshot_timeout + transfer  # the new member has to catch up
-        return await self.with_leader(partial(self._attempt, operation, forward), timeout, forward and wait)
+            timeout = self._default_timeout(operation)
+        attempt = partial(self._attempt, operation, forward)
+        return await self.with_leader(attempt, timeout, forward and wait)
+
+    def _default_timeout(self, operation: ops.Operation) -> float:
+        timeout = self._config.effective_proposal_timeout
+        if isinstance(operation, ops.AddLearner | ops.AddVoter):
+            # The new member has to catch up, possibly from a snapshot.
+            transfer_seconds = self._observers.metrics().snapshot_bytes // _CATCH_UP_BYTES_PER_SECOND
+            timeout += self._config.effective_snapshot_timeout + transfer_seconds
+        return timeout
 
     async def _attempt(self, operation: ops.Operation, forward: bool, seconds: float) -> Any:
         if self._core.role is Role.LEADER:
@@ -116,7 +122,7 @@ class Admin(Part):
         return await self._forward(operation, seconds)
 
     async def with_leader(self, attempt: Callable[[float], Awaitable[_T]], seconds: float, wait: bool) -> _T:
-        """Make a call that needs a leader. Only an attempt that has done nothing for lack of one is repeated.
+        """Make a call that needs a leader. It is repeated only if it did nothing because no leader was available.
 
         :param attempt: makes the call, given the seconds that are left.
         :param wait: whether to repeat it at all.
@@ -141,17 +147,15 @@ class Admin(Part):
         budget = _Budget(self._clock, seconds)
         if isinstance(operation, ops.TransferLeadership):
             return await self._transfer(operation.target, budget)
+
         await self._until_ready(budget)
         match operation:
             case ops.AddLearner(node, address, client_address, blocking, auto_promote):
                 node_id = await self._id_of(budget, node, address)
-                await self._add(budget, node_id, address, client_address, auto_promote)
-                if auto_promote and node_id in self._core.membership.learners - self._core.membership.auto_promote:
-                    raise MembershipRefused("duplicate", f"node {node_id} is a learner already; promote it instead")
-                if blocking:
-                    await self._until_caught_up(node_id, budget)
+                await self._add_learner(budget, node_id, address, client_address, blocking, auto_promote)
             case ops.AddVoter(node, address, client_address):
-                await self._add_voter(budget, await self._id_of(budget, node, address), address, client_address)
+                node_id = await self._id_of(budget, node, address)
+                await self._add_voter(budget, node_id, address, client_address)
             case ops.RemoveVoter(node, retain, force):
                 await self._remove(budget, self._member(node).node_id, retain, force)
             case ops.RemoveLearner(node_id):
@@ -171,8 +175,9 @@ class Admin(Part):
     async def _until_ready(self, budget: _Budget) -> None:
         """Wait for the first commit of this leader's term; the membership must not change before it (H-40)."""
         late = MembershipRefused("not_ready", "the leader has not committed an entry of its own term yet")
-        found = await budget.limit(self._observers.until(lambda m: m.leads or m.role != "leader"), late)
-        if not found.leads:
+        waiting = self._observers.until(lambda status: status.leads or status.role != "leader")
+        status = await budget.limit(waiting, late)
+        if not status.leads:
             raise self._book.not_leader()
 
     async def _change(self, change: MembershipChange, budget: _Budget) -> None:
@@ -192,7 +197,8 @@ class Admin(Part):
 
     async def _transfer(self, target: int | str | None, budget: _Budget) -> Any:
         token: Deferred[Any] = Deferred()
-        self._driver.transfer(token, None if target is None else self._member(target).node_id)
+        target_id = None if target is None else self._member(target).node_id
+        self._driver.transfer(token, target_id)
         return await budget.limit(token, OutcomeUnknown(f"leadership was not transferred within {budget.seconds:g} s"))
 
     # Learners and voters.
@@ -205,15 +211,29 @@ class Admin(Part):
             return await self._book.id_at(address, node, self._reply_timeout(budget))
         return self._member(node).node_id
 
-    async def _add_voter(self, budget: _Budget, node_id: int, address: str | None, client_address: str) -> None:
+    async def _add_learner(
+        self, budget: _Budget, node_id: int, address: str, client_address: str, blocking: bool, auto_promote: bool
+    ) -> None:
+        await self._add(budget, node_id, address, client_address, auto_promote)
+        if auto_promote and self._is_permanent_learner(node_id):
+            raise MembershipRefused("duplicate", f"node {node_id} is a learner already; promote it instead")
+        if blocking:
+            await self._until_caught_up(node_id, budget)
+
+    def _is_permanent_learner(self, node_id: int) -> bool:
+        """Return whether a node is a learner that the leader does not promote automatically."""
         membership = self._core.membership
-        stays = node_id in membership.learners - membership.auto_promote
+        return node_id in membership.learners and node_id not in membership.auto_promote
+
+    async def _add_voter(self, budget: _Budget, node_id: int, address: str | None, client_address: str) -> None:
+        needs_explicit_promotion = self._is_permanent_learner(node_id)
         if address is None:
             self._member(node_id)  # raises if it is not a member
         else:
             # With auto_promote, any later leader completes the promotion, and the learner knows that it will vote.
             await self._add(budget, node_id, address, client_address, auto_promote=True)
-        if stays:
+
+        if needs_explicit_promotion:
             await self._until_caught_up(node_id, budget)
             await self._change(ChangeVoters(self._core.membership.voters | {node_id}), budget)
         else:
@@ -223,11 +243,13 @@ class Admin(Part):
         """Add a node as a learner, unless it is already a member."""
         if await self._is_added(budget, node_id, address, client_address):
             return
+
         self._core.membership.check_new_id(node_id)  # before waiting for a node that can never be added
         found = await self._book.verify(node_id, address, timeout=self._reply_timeout(budget))
         self._check_name(node_id, found.name)
         _check_release(node_id, found, self._core.membership)
         self._check_reachable(node_id, address, new=True)
+
         clients = self._client_address(found, client_address)
         member = Member(node_id, found.incarnation, address, clients, found.name)
         await self._change(AddLearner(member, auto_promote), budget)
@@ -241,7 +263,7 @@ class Admin(Part):
         else:
             await self._change(RemoveLearner(node_id), budget)
 
-    # Members that have lost their data.
+    # Members that have lost their data, or have moved.
 
     async def _replace_member(self, budget: _Budget, node_id: int, peer_address: str) -> None:
         membership = self._core.membership
@@ -250,22 +272,23 @@ class Admin(Part):
         if address != self._book.address(member):
             self._check_reachable(node_id, address)
         _check_release(node_id, found, membership)
+
         clients = found.client_address or member.client_address
         successor = Member(self._book.successor_id(node_id), found.incarnation, address, clients, member.name)
         await self._change(ReplaceMember(node_id, successor), budget)
 
     def lost_data(self, node_id: int) -> None:
         """Replace a member that seems to have lost its data, if this node leads and ``replace_lost`` is set."""
+        if not self._config.replace_lost or self._core.role is not Role.LEADER or self._replacing:
+            return
         member = self._core.membership.members.get(node_id)
-        if (
-            self._config.replace_lost
-            and self._core.role is Role.LEADER
-            and not self._replacing
-            and member is not None
-            and "~" not in member.name  # its successor is a member already
-        ):
-            self._replacing = True
-            _ = self._lifecycle.background(lambda: self._replace_lost(node_id), "replacing a member")
+        if member is None:
+            return
+        if "~" in member.name:  # a member is given such a name when its successor is added
+            return
+
+        self._replacing = True
+        _ = self._lifecycle.background(lambda: self._replace_lost(node_id), "replacing a member")
 
     async def _replace_lost(self, node_id: int) -> None:
         try:
@@ -299,16 +322,24 @@ class Admin(Part):
         """
         member = self._member(node_id)
         if peer_address != member.peer_address:
-            addresses = {member.peer_address, member.former_address if member.planned else ""} - {""}
-            if peer_address in addresses or any([await self._responds_at(member, each) for each in addresses]):
+            former_address = member.former_address if member.planned else ""
+            addresses = {member.peer_address, former_address} - {""}
+            if peer_address in addresses:
+                return
+            responses = [await self._responds_at(member, address) for address in addresses]
+            if any(responses):
                 return
             self._check_reachable(node_id, peer_address)
-        clients = self._me.client_address
-        if node_id != self._me.node_id:
-            clients = (await self._book.verify(node_id, peer_address, member.incarnation, member.name)).client_address
+
+        if node_id == self._me.node_id:
+            clients = self._me.client_address
+        else:
+            reply = await self._book.verify(node_id, peer_address, member.incarnation, member.name)
+            clients = reply.client_address
         corrected = replace(member, peer_address=peer_address, client_address=clients or member.client_address)
         if corrected == member and not member.planned:
             return
+
         async with self._correcting:
             if self._member(node_id) != member:
                 return  # another correction was faster
@@ -342,14 +373,21 @@ class Admin(Part):
         for member in self._core.membership.members.values():
             if node in (member.node_id, member.name):
                 return member
-        detail = f"node {node} is not a member" if isinstance(node, int) else f"no member is called {node}"
-        raise MembershipRefused("unknown_member", detail)
+        if isinstance(node, int):
+            raise MembershipRefused("unknown_member", f"node {node} is not a member")
+        raise MembershipRefused("unknown_member", f"no member is called {node}")
 
     async def _is_added(self, budget: _Budget, node_id: int, address: str, client_address: str) -> bool:
-        """Return whether the node is already a member with these addresses: callers may retry an unknown outcome."""
+        """Return whether the node is already a member with these addresses.
+
+        That is no error, because a caller may repeat an operation whose outcome was unknown.
+        """
         known = self._core.membership.members.get(node_id)
-        if known is None or known.peer_address != address or client_address not in ("", known.client_address):
-            return False  # the change itself reports a conflict
+        if known is None:
+            return False
+        if known.peer_address != address or client_address not in ("", known.client_address):
+            return False  # the attempt to add the node will report the conflict
+
         if node_id != self._me.node_id:
             # Ask at its present address: the one in the log may be that of a planned move.
             await self._book.verify(
@@ -383,13 +421,14 @@ class Admin(Part):
 
     def _check_reachable(self, node_id: int, address: str, *, new: bool = False) -> None:
         """Refuse a loopback address for a member that nodes on other machines must reach."""
-        near = is_loopback(address)
+        is_local = is_loopback(address)
         for other in self._core.membership.members.values():
             address_of_other = self._book.address(other)
-            if other.node_id == node_id or is_loopback(address_of_other) == near:
+            if other.node_id == node_id or is_loopback(address_of_other) == is_local:
                 continue
+
             there = f"node {other.node_id} is at {address_of_other}"
-            if near:
+            if is_local:
                 detail = f"{address} is a loopback address, which no other machine can reach, and {there}"
             elif new:
                 detail = f"{there}, which no other machine can reach; change that address before you add node {node_id}"
@@ -445,14 +484,19 @@ class Admin(Part):
 
 
 def _check_release(node_id: int, found: IdentifyReply, membership: Membership) -> None:
-    if (name := application_of(membership)) not in (found.application, ""):
+    """Refuse a node whose application, version or types do not fit the cluster."""
+    name = application_of(membership)
+    if name not in (found.application, ""):
         raise MembershipRefused("invalid", f"node {node_id} runs {found.application}, and the cluster runs {name}")
+
     try:
         found.levels.check(membership.levels)
     except VersionTooOld as error:
         raise MembershipRefused("too_old", f"node {node_id}: {error}") from None
+
     version = membership.levels.application
-    if membership.schema and found.levels.application == version and found.schema_id != schema_id(membership.schema):
+    has_same_version = found.levels.application == version
+    if membership.schema and has_same_version and found.schema_id != schema_id(membership.schema):
         raise MembershipRefused("invalid", f"node {node_id} has other types than version {version} of the application")
 
 

@@ -20,10 +20,11 @@ from ...raft import NO_RUN_ID, NONCE_BYTES, Membership, RunId
 from ...storage import ILogStore
 from .._base._context import NodeContext, Part
 
-_LEAP = 1 << 32
-"""A start count that grows by more than this comes from a faulty message, which must not shut a member out."""
+_MAX_COUNT_INCREASE = 1 << 32
+"""The largest plausible increase of a start count. A larger one comes from a faulty message. If it were recorded, the
+member's real run id would count as outdated from then on."""
 
-_MOST_FORMER = 16
+_MAX_FORMER_MEMBERS = 16
 """How many run ids of former members are kept. A removal that is not committed yet may still be undone."""
 
 
@@ -38,9 +39,10 @@ class RunIds(Part):
         self._log_store = log_store
         self._mine = NO_RUN_ID
         self.newest: Mapping[bytes, RunId] = {}
-        """The newest run id of each member, by incarnation. Each change replaces the mapping. This node's own is in
-        it only if the peers know one that its directory does not."""
+        """The newest run id of each member, by incarnation. Each change replaces the whole mapping. It includes this
+        node only if a peer has shown that this node's data directory is outdated."""
         self._members = frozenset[bytes]()
+        """The incarnations of the current members."""
 
     def load(self) -> None:
         """Load the known run ids from the log store.
@@ -77,13 +79,14 @@ class RunIds(Part):
         sender = envelope.sender_incarnation
         run_id = envelope.sender_run_id
         if envelope.target_run_id != self._mine:
-            self.known_as(envelope.target_run_id, believed=sender in self._members)
+            self.check_own_run_id(envelope.target_run_id, from_member=sender in self._members)
+
         known = self.newest.get(sender, NO_RUN_ID)
         if run_id == known:
             return True
         if not run_id.continues(known):
             raise _outdated(envelope.sender_id, run_id, known)
-        _check_leap(envelope.sender_id, run_id, known)
+        _check_plausible(envelope.sender_id, run_id, known)
         return sender not in self._members  # a non-member has no known address to call
 
     def confirm(self, envelope: Envelope, run_id: RunId) -> None:
@@ -99,20 +102,23 @@ class RunIds(Part):
         if envelope.sender_run_id != run_id:
             raise _outdated(envelope.sender_id, envelope.sender_run_id, run_id)
 
-    def known_as(self, run_id: RunId, *, believed: bool = True) -> None:
-        """Stop the node if a peer knows a run id for it that its directory does not have.
+    def check_own_run_id(self, run_id: RunId, *, from_member: bool = True) -> None:
+        """Check the run id that a peer knows for this node. If this directory never had that run id, it is outdated.
 
-        :param believed: whether the peer is a member. Otherwise the node only refuses the message.
-        :raises DirectoryOutdated: if that is the case.
+        :param from_member: whether the peer is a member. If so, an outdated directory stops the node. Otherwise the
+            node only refuses the message.
+        :raises DirectoryOutdated: if the directory is outdated.
         :raises InvalidMessage: if such a run id cannot exist.
         """
         mine = self._me.identity
         if self._mine.continues(run_id):
             return
-        _check_leap(mine.node_id, run_id, self._mine)
+
+        _check_plausible(mine.node_id, run_id, self._mine)
         error = _outdated(mine.node_id, self._mine, run_id)
-        if not believed:
+        if not from_member:
             raise error
+
         # Without this record, peers that know nothing of the other run would accept this node after its next start.
         self._keep(mine.incarnation, run_id)
         self._lifecycle.fail(error)
@@ -122,13 +128,16 @@ class RunIds(Part):
         """Stop the node if a peer refuses its directory, unless the refusal was meant for an earlier run."""
         if (error.count, error.nonce) == _count_and_nonce(self._mine):
             with suppress(DirectoryOutdated, InvalidMessage):  # the node stops, or the peer is wrong
-                self.known_as(RunId(error.known_count, bytes.fromhex(error.known_id)))
+                self.check_own_run_id(RunId(error.known_count, bytes.fromhex(error.known_id)))
 
     def _keep(self, incarnation: bytes, run_id: RunId) -> None:
+        """Record a run id durably, and drop the oldest run ids of former members."""
         others = {each: known for each, known in self.newest.items() if each != incarnation}
-        known = {*self._members, self._me.identity.incarnation}
-        for former in [each for each in others if each not in known][:-_MOST_FORMER]:
-            del others[former]
+        current = {*self._members, self._me.identity.incarnation}
+        former = [each for each in others if each not in current]
+        for each in former[:-_MAX_FORMER_MEMBERS]:
+            del others[each]
+
         self.newest = {**others, incarnation: run_id}  # newest last: if there are too many, the store drops the first
         _ = self._log_store.save_run_ids(self.newest).addErrback(self._lifecycle.fail_with)
 
@@ -141,6 +150,6 @@ def _outdated(node_id: int, run_id: RunId, known: RunId) -> DirectoryOutdated:
     return DirectoryOutdated(node_id, *_count_and_nonce(run_id), *_count_and_nonce(known))
 
 
-def _check_leap(node_id: int, run_id: RunId, known: RunId) -> None:
-    if run_id.count - known.count > _LEAP:
+def _check_plausible(node_id: int, run_id: RunId, known: RunId) -> None:
+    if run_id.count - known.count > _MAX_COUNT_INCREASE:
         raise InvalidMessage(f"node {node_id} cannot have the run id {run_id} after {known}")

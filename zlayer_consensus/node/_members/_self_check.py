@@ -46,9 +46,10 @@ class SelfCheck(Part):
 
     def start(self) -> None:
         """Start the check a little later, because an embedding application may listen only after the start."""
-        _ = self._lifecycle.background(
-            lambda: until_right(self._lifecycle.sleep, self._check, self._report), "checking its address"
-        )
+        _ = self._lifecycle.background(self._check_until_right, "checking its address")
+
+    async def _check_until_right(self) -> None:
+        await until_right(self._lifecycle.sleep, self._check, self._report)
 
     async def _check(self) -> str:
         try:
