@@ -1,4 +1,6 @@
 """Snapshots: when they are taken, and how they are sent and received.
 
-- ``_builder``, ``_transfer``, ``_backup``: taking one, sending it to a member, and reading it as a backup.
+- ``_builder``: decides when a snapshot is due, and takes it.
+- ``_transfer``: sends a snapshot to another member, and receives and installs the leader's.
+- ``_backup``: reads a snapshot as a backup file.
 """

@@ -45,9 +45,11 @@ class BackupReader:
             if len(data) < size:
                 self._ranges.appendleft((part, offset + len(data), size - len(data)))
             self._digest.update(data)
-        else:
-            data = b"" if self._has_ended else self._digest.digest()
+        elif not self._has_ended:
+            data = self._digest.digest()
             self._has_ended = True
+        else:
+            data = b""
         return data
 
     def close(self) -> None:

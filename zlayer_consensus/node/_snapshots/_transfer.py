@@ -1,13 +1,20 @@
-"""Sends and receives snapshots: in resumable chunks, without holding a whole snapshot in memory (§7)."""
+"""Sends and receives snapshots: in resumable chunks, without holding a whole snapshot in memory (§7).
+
+A snapshot consists of *parts*, and its *manifest* lists their sizes and digests. A transfer begins with an
+*announcement*, a chunk that carries the manifest and no data. Each reply names the *position* from which the receiver
+wants the data, as the number of a part and an offset in it. See ``SnapshotChunkReply`` for the statuses of a reply.
+"""
 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.python.failure import Failure
 
 from ..._util.backoff import backoff
 from ...errors import ConsensusError, InvalidMessage, NodeRemoved, NodeStopped, StorageError, StorageFull
@@ -27,6 +34,8 @@ _BACK_OFF_FROM = 0.1
 _BACK_OFF_TO = 2.0
 _ANNOUNCED_FOR = 10 * _BACK_OFF_TO
 """Seconds for which an announcement is valid. A sender that still waits for room repeats it."""
+_NOT_STARTED = (-1, 0)
+"""A position that precedes all real ones, so that an accepted announcement counts as progress."""
 
 
 class SnapshotSenders(Part):
@@ -47,7 +56,9 @@ class SnapshotSenders(Part):
         old = self._tasks.pop(request.peer, None)
         if old is not None:
             old.cancel()
-        task = self._tasks[request.peer] = self._lifecycle.task(self._run(request))
+
+        task = self._lifecycle.task(self._run(request))
+        self._tasks[request.peer] = task
         _ = task.addBoth(self._ended, request.peer, task)
 
     def _ended(self, _result: object, peer: int, task: Deferred[None]) -> None:
@@ -74,7 +85,7 @@ class SnapshotSenders(Part):
         self._driver.snapshot_sent(request, last)
 
 
-class _Call(NamedTuple):
+class _ChunkInFlight(NamedTuple):
     """A chunk in flight.
 
     :param end: the position after its data.
@@ -91,7 +102,7 @@ class _Sender(Part):
 
     Several chunks are in flight, within the limits for appends. Their number starts at one, and grows only while
     replies come quickly, so that on a slow link no chunk times out because it shares the link with others. If a chunk
-    is not accepted, those behind it are given up.
+    is not accepted, the later chunks in flight are cancelled.
     """
 
     def __init__(
@@ -113,15 +124,15 @@ class _Sender(Part):
         self._position = (0, 0)
         """Up to where the peer has confirmed the data."""
         self._announced = False
-        self._in_flight: deque[_Call] = deque()
-        self._must_ask = False
-        """Whether the peer may be several chunks further, because their replies were lost."""
+        self._in_flight: deque[_ChunkInFlight] = deque()
+        self._must_ask_position = False
+        """Whether replies were lost, so that the peer may be several chunks ahead of ``_position``. If so, the next
+        chunk has no data, and only asks for the peer's position."""
         self._window = 1
         """How many chunks may be in flight now."""
         config = node.config
-        self._max_window = max(
-            1, min(config.effective_inflight_appends, config.max_inflight_bytes // config.snapshot_chunk_bytes)
-        )
+        chunks_in_flight = config.max_inflight_bytes // config.snapshot_chunk_bytes
+        self._max_window = max(1, min(config.effective_inflight_appends, chunks_in_flight))
 
     def close(self) -> None:
         """Release the snapshot, and give up the chunks in flight."""
@@ -130,11 +141,11 @@ class _Sender(Part):
 
     async def run(self) -> LogId | None:
         """Send the snapshot; return its position when the peer has it, or None if the transfer has failed."""
-        furthest = (-1, 0)
+        furthest = _NOT_STARTED
         progress_at = self._clock.seconds()
         delays = backoff(_BACK_OFF_FROM, _BACK_OFF_TO)
-        while self._core.term == self._term and self._peer in self._core.progress():  # it leads, and has this peer
-            before = self._position if self._announced else (-1, 0)
+        while self._leads_peer():
+            before = self._position if self._announced else _NOT_STARTED
             status = await self._exchange()
             now = self._clock.seconds()
             if status == "installed":
@@ -142,9 +153,11 @@ class _Sender(Part):
             if status == "stale" or (status == "full" and self._superseded()):
                 return None
             if status == "restart":
-                furthest = (-1, 0)
+                furthest = _NOT_STARTED
                 continue
-            # Resending a damaged part needs no pause, but is no progress either: it may be damaged every time.
+
+            # After a damaged part, the peer goes back to the start of that part. Sending it again needs no pause. But
+            # only a new furthest position counts as progress, because the part may be damaged every time.
             moved = status == "continue" and self._position > before
             if status == "continue" and self._position > furthest:
                 furthest = self._position
@@ -157,8 +170,15 @@ class _Sender(Part):
                 await self._lifecycle.sleep(next(delays))
         return None
 
+    def _leads_peer(self) -> bool:
+        """Return whether this node still leads in the term of the transfer, and still replicates to the peer."""
+        return self._core.term == self._term and self._peer in self._core.progress()
+
     def _is_needed(self) -> bool:
-        """Return whether the peer needs entries that are purged here. A peer with a full disk gets offers anyway."""
+        """Return whether the peer needs entries that this node has purged.
+
+        That is not always so: a peer with a full disk is offered snapshots even if it could catch up from the log.
+        """
         core = self._core
         progress = core.progress().get(self._peer)
         return progress is not None and progress.next_index <= core.purged.index
@@ -171,13 +191,23 @@ class _Sender(Part):
         """Send as many chunks as may be in flight; return the status of the reply to the oldest, or ``lost``."""
         await self._fill_window()
         call = self._in_flight.popleft()
-        status = await self._status(call.reply)
-        self._must_ask = status == "lost" and (self._must_ask or bool(self._in_flight))
-        if status == "continue" and call.has_data and self._position == call.end:
-            quick = self._clock.seconds() - call.sent_at < self._config.bulk_timeout / 8
-            self._window = min(self._window + 1, self._max_window) if quick else max(1, self._window - 1)
+        status = await self._wait_for_status(call.reply)
+        if status != "lost":
+            self._must_ask_position = False
+        elif self._in_flight:
+            self._must_ask_position = True
+
+        was_accepted = status == "continue" and call.has_data and self._position == call.end
+        if was_accepted:
+            is_quick = self._clock.seconds() - call.sent_at < self._config.bulk_timeout / 8
+            if is_quick:
+                self._window = min(self._window + 1, self._max_window)
+            else:
+                self._window = max(1, self._window - 1)
             return status
-        if self._in_flight and status in ("busy", "continue", "full") and self._position < call.end:
+
+        was_declined = status in ("busy", "continue", "full") and self._position < call.end
+        if was_declined and self._in_flight:
             # The peer cannot keep so many chunks: it has lower limits, or no room.
             self._max_window = max(1, self._window // 2)
         self._give_up_in_flight()
@@ -185,21 +215,27 @@ class _Sender(Part):
 
     async def _fill_window(self) -> None:
         while len(self._in_flight) < self._window:
-            start = self._in_flight[-1].end if self._in_flight else self._position
-            if self._in_flight and start[0] >= len(self._sizes):
-                return
+            if self._in_flight:
+                start = self._in_flight[-1].end
+                if start[0] >= len(self._sizes):
+                    return  # all data is in flight
+            else:
+                start = self._position
+
             chunk = await self._chunk(*start)
             reply = self._peers.call(self._peer, chunk, self._config.bulk_timeout, partial(self._arrived, start))
             end = self._normalize(chunk.part, chunk.offset + len(chunk.data))
-            self._in_flight.append(_Call(reply, end, bool(chunk.data), self._clock.seconds()))
+            self._in_flight.append(_ChunkInFlight(reply, end, bool(chunk.data), self._clock.seconds()))
 
     def _give_up_in_flight(self) -> None:
         self._window = 1
         while self._in_flight:
-            self._in_flight.pop().reply.addErrback(lambda _failure: None).cancel()
+            reply = self._in_flight.pop().reply
+            _ = reply.addErrback(lambda _failure: None)
+            reply.cancel()
 
-    async def _status(self, call: Deferred[RpcReply]) -> str:
-        """Wait for a reply, and take over the position that it names."""
+    async def _wait_for_status(self, call: Deferred[RpcReply]) -> str:
+        """Wait for a reply, and adopt the position that it names; return its status, or ``lost`` if there is none."""
         try:
             reply = await call
         except (CancelledError, StorageError):
@@ -210,11 +246,12 @@ class _Sender(Part):
             return "lost"
         if not isinstance(reply, SnapshotChunkReply):
             return "lost"
+
         if reply.status in ("busy", "full"):
             self._driver.progressed(self._peer, None)
         if reply.status == "restart":
             if not self._announced:
-                return "lost"  # the manifest was sent just now
+                return "lost"  # the manifest was sent just now, so sending it again at once would not help
             self._announced = False
         if reply.status == "full":
             self._announced = False  # the peer checks its disk space at each announcement
@@ -227,7 +264,10 @@ class _Sender(Part):
         return reply.status
 
     def _arrived(self, start: tuple[int, int], size: int) -> None:
-        """Record that ``size`` bytes of the chunk at ``start`` have arrived. Only the oldest chunk is progress."""
+        """Record that ``size`` bytes of the chunk at ``start`` have arrived.
+
+        Only the oldest chunk in flight counts as progress.
+        """
         if start == self._position:
             part, offset = start
             self._driver.progressed(self._peer, (self._last.index, sum(self._sizes[:part]) + offset + size))
@@ -244,24 +284,37 @@ class _Sender(Part):
         )
 
     def _normalize(self, part: int, offset: int) -> tuple[int, int]:
+        """Return the same position, but move one at the end of a part to the start of the next part that has data."""
         while part < len(self._sizes) and offset >= self._sizes[part]:
-            part = part + 1
+            part += 1
             offset = 0
         return part, offset
 
     async def _chunk(self, part: int, offset: int) -> SnapshotChunk:
+        """Return the next message: the announcement, the chunk at a position, or the mark for the end of the data."""
         if not self._announced:
             return SnapshotChunk(
                 self._term, self._last, self._digest, self._manifest, 0, 0, b"", False, self._is_needed()
             )
         if part >= len(self._sizes):
             return SnapshotChunk(self._term, self._last, self._digest, b"", part, offset, b"", True)
-        data = b"" if self._must_ask else await self._reader.read(part, offset, self._config.snapshot_chunk_bytes)
+        if self._must_ask_position:
+            data = b""
+        else:
+            data = await self._reader.read(part, offset, self._config.snapshot_chunk_bytes)
         return SnapshotChunk(self._term, self._last, self._digest, b"", part, offset, data, False)
 
 
-class _Early(NamedTuple):
-    """A chunk that waits until those before it are written."""
+class _TransferKey(NamedTuple):
+    """Identifies a transfer: the sender's term, the snapshot's last entry, and the digest of its manifest."""
+
+    term: int
+    last: LogId
+    digest: bytes
+
+
+class _EarlyChunk(NamedTuple):
+    """A chunk that has arrived early, and waits until the chunks before it are written."""
 
     sender: int
     chunk: SnapshotChunk
@@ -290,15 +343,17 @@ class SnapshotReceiver(Part):
         self._applier = applier
         self._builder = builder
         self._space = space
-        self._key: tuple[int, LogId, bytes] | None = None
+        self._key: _TransferKey | None = None
         self._needed = False
+        """Whether the leader has said that this node cannot catch up without the snapshot."""
         self._announced_at = 0.0
         self._received_at = 0.0
         self._logged_position: LogId | None = None
+        """The last snapshot for which a lack of disk space was logged."""
         self._receiver: ISnapshotReceiver | None = None
         self._writing = False
         self._installing: Deferred[None] | None = None
-        self._early: list[_Early] = []
+        self._early: list[_EarlyChunk] = []
         self._early_timer: Timer | None = None
 
     @property
@@ -308,12 +363,18 @@ class SnapshotReceiver(Part):
 
     def under_way(self) -> str:
         """Return how much of a needed snapshot has arrived, as human-readable text; empty if there is no transfer."""
-        if self._receiver is None or self._key is None or self._key[1].index <= self._core.last.index:
+        if self._receiver is None or not self._is_ahead_of_log():
             return ""
         if self._clock.seconds() - self._received_at > self._config.effective_snapshot_timeout:
             return ""
+
         size = self._receiver.manifest.size
-        return f"it has received {100 - 100 * self._remaining_bytes() // max(1, size)} % of a snapshot from the leader"
+        percent = 100 - 100 * self._remaining_bytes() // max(1, size)
+        return f"it has received {percent} % of a snapshot from the leader"
+
+    def _is_ahead_of_log(self) -> bool:
+        """Return whether there is a transfer, of a snapshot that includes entries beyond this node's log."""
+        return self._key is not None and self._key.last.index > self._core.last.index
 
     def waits_for_room(self) -> int:
         """Return the missing bytes of a snapshot that waits for disk space; 0 if none waits.
@@ -323,13 +384,10 @@ class SnapshotReceiver(Part):
         return self._remaining_bytes() if self._lacks_room() else 0
 
     def _lacks_room(self) -> bool:
-        return (
-            self._key is not None
-            and self._needed
-            and self._key[1].index > self._core.last.index
-            and self._clock.seconds() < self._announced_at + _ANNOUNCED_FOR
-            and not self._fits()
-        )
+        if not self._needed or not self._is_ahead_of_log():
+            return False
+        is_still_offered = self._clock.seconds() < self._announced_at + _ANNOUNCED_FOR
+        return is_still_offered and not self._fits()
 
     def _fits(self) -> bool:
         """Return whether the rest of the snapshot fits on the disk, as far as is known (A-26)."""
@@ -344,46 +402,62 @@ class SnapshotReceiver(Part):
 
     def chunk(self, sender: int, chunk: SnapshotChunk) -> Deferred[SnapshotChunkReply]:
         """Handle one chunk of a transfer; see :class:`~zlayer_consensus.network.SnapshotChunkReply`."""
-        config = self._config
-        # Twice the sender's limits, because chunks that it has given up may still be here.
-        if (
-            self._is_early(chunk)
-            and len(self._early) < 2 * config.effective_inflight_appends
-            and sum(len(each.chunk.data) for each in self._early) + len(chunk.data) <= 2 * config.max_inflight_bytes
-        ):
-            early = _Early(sender, chunk, Deferred())
+        if self._is_early(chunk) and self._can_queue(chunk):
+            early = _EarlyChunk(sender, chunk, Deferred())
             self._early.append(early)
             if self._early_timer is None:
-                self._release_in(0)
+                self._schedule_release(0, self._release_next)
             return early.reply
         return self._offer(sender, chunk).addBoth(self._handled)
 
+    def _can_queue(self, chunk: SnapshotChunk) -> bool:
+        """Return whether one more early chunk may wait.
+
+        The limits are twice the sender's, because chunks that the sender has cancelled may still be waiting here.
+        """
+        if len(self._early) >= 2 * self._config.effective_inflight_appends:
+            return False
+        queued_bytes = sum(len(each.chunk.data) for each in self._early)
+        return queued_bytes + len(chunk.data) <= 2 * self._config.max_inflight_bytes
+
     def _is_early(self, chunk: SnapshotChunk) -> bool:
         """Return whether a chunk belongs to the current transfer, but cannot be written yet."""
-        if not chunk.data or self._receiver is None or (chunk.term, chunk.last, chunk.digest) != self._key:
+        if not chunk.data or self._receiver is None:
+            return False
+        if _TransferKey(chunk.term, chunk.last, chunk.digest) != self._key:
             return False
         return self._writing or (chunk.part, chunk.offset) > self._receiver.position
 
     def _handled(self, result: Any) -> Any:
-        self._release_in(0)
+        self._schedule_release(0, self._release_next)
         return result
 
-    def _release_in(self, seconds: float) -> None:
-        """Schedule the next of the waiting chunks. After any delay but 0, none of them waits any longer."""
+    def _schedule_release(self, seconds: float, release: Callable[[], None]) -> None:
+        """Call ``release`` after ``seconds`` if any early chunks are waiting. This replaces any earlier schedule."""
         if self._early_timer is not None:
             self._early_timer.cancel()
-        release = self._release_all if seconds else self._release_next
-        self._early_timer = self._clock.callLater(seconds, release) if self._early else None
+        if self._early:
+            self._early_timer = self._clock.callLater(seconds, release)
+        else:
+            self._early_timer = None
 
     def _release_next(self) -> None:
+        """Handle the first waiting chunk whose turn has come, if there is one."""
         self._early_timer = None
-        at = next((at for at, each in enumerate(self._early) if not self._is_early(each.chunk)), None)
-        early = None if at is None else self._early.pop(at)
-        self._release_in(self._config.bulk_timeout / 2)  # so that the sender gets replies before its timeout
+        early = self._pop_writable()
+        # The remaining chunks may wait for one that never arrives. Reply to them before the sender times out.
+        self._schedule_release(self._config.bulk_timeout / 2, self._release_all)
         if early is not None:
             _ = self._offer(early.sender, early.chunk).addBoth(self._handled).chainDeferred(early.reply)
 
+    def _pop_writable(self) -> _EarlyChunk | None:
+        for position, early in enumerate(self._early):
+            if not self._is_early(early.chunk):
+                return self._early.pop(position)
+        return None
+
     def _release_all(self) -> None:
+        """Handle all waiting chunks, even those that cannot be written yet, so that each gets a reply."""
         waiting = self._early
         self._early = []
         self._early_timer = None
@@ -391,6 +465,7 @@ class SnapshotReceiver(Part):
             _ = self._offer(early.sender, early.chunk).chainDeferred(early.reply)
 
     def _offer(self, sender: int, chunk: SnapshotChunk) -> Deferred[SnapshotChunkReply]:
+        """Ask the core whether it accepts a snapshot from this sender, and handle the chunk accordingly."""
         verdict: Deferred[str] = Deferred()
         self._driver.snapshot_offered(verdict, sender, chunk.term, chunk.last)
         return verdict.addCallback(self._on_verdict, chunk)
@@ -399,25 +474,32 @@ class SnapshotReceiver(Part):
         if self._installing is not None:
             return self._reply("busy")
         if verdict == "covered":
-            self._forget(chunk)
+            self._drop_if_covered(chunk)
             return self._reply("installed")
         if verdict != "accept":
             return self._reply(verdict)
-        return Deferred.fromCoroutine(self._take(chunk))
+        return Deferred.fromCoroutine(self._accept(chunk))
 
     def _reply(self, status: str) -> SnapshotChunkReply:
-        part, offset = self._receiver.position if self._receiver is not None else (0, 0)
+        if self._receiver is None:
+            part, offset = 0, 0
+        else:
+            part, offset = self._receiver.position
         return SnapshotChunkReply(self._core.term, status, part, offset)
 
-    def _forget(self, chunk: SnapshotChunk) -> None:
-        """Drop a transfer whose entries have arrived in another way."""
-        if self._receiver is not None and not self._writing and self._key is not None and self._key[1] <= chunk.last:
+    def _drop_if_covered(self, chunk: SnapshotChunk) -> None:
+        """Drop the current transfer if it goes no further than ``chunk``, whose entries this node already has."""
+        if self._receiver is None or self._key is None or self._writing:
+            return
+        if self._key.last <= chunk.last:
             _ = self._drop().addErrback(self._failed)
 
-    async def _take(self, chunk: SnapshotChunk) -> SnapshotChunkReply:
-        key = (chunk.term, chunk.last, chunk.digest)
+    async def _accept(self, chunk: SnapshotChunk) -> SnapshotChunkReply:
+        """Write a chunk that the core has accepted, and start to install the snapshot once it is complete."""
+        key = _TransferKey(chunk.term, chunk.last, chunk.digest)
         if self._writing:
             return self._reply("busy")
+
         self._writing = True
         self._received_at = self._clock.seconds()
         try:
@@ -428,6 +510,7 @@ class SnapshotReceiver(Part):
                     return self._reply("full")
             elif key != self._key or self._receiver is None:
                 return self._reply("restart")
+
             receiver = self._receiver
             assert receiver is not None
             if chunk.data and receiver.position == (chunk.part, chunk.offset):
@@ -436,14 +519,17 @@ class SnapshotReceiver(Part):
                     return self._reply("full")
         finally:
             self._writing = False
+
         self._lifecycle.check_running()  # an installation must not start while the stores are being closed
         if self._receiver is None or not self._receiver.complete:
             return self._reply("continue")
+
         self._installing = self._lifecycle.in_own_context(Deferred.fromCoroutine, self._install(self._receiver))
         _ = self._installing.addBoth(self._installed)
         return self._reply("busy")
 
-    async def _announced(self, key: tuple[int, LogId, bytes], chunk: SnapshotChunk) -> None:
+    async def _announced(self, key: _TransferKey, chunk: SnapshotChunk) -> None:
+        """Check the manifest in an announcement, and start or resume the transfer of that snapshot."""
         if sha256(chunk.manifest).digest() != chunk.digest:
             raise InvalidMessage("snapshot: the digest is not that of the manifest")
         try:
@@ -452,15 +538,21 @@ class SnapshotReceiver(Part):
             raise InvalidMessage(f"snapshot: {error}") from error
         if manifest.point.last != chunk.last:
             raise InvalidMessage(f"snapshot: the manifest is for {manifest.point.last}, the message for {chunk.last}")
-        if self._receiver is not None and key[1:] != (self._key or key)[1:]:
+
+        # The term is not compared, because a new leader can resume the transfer of the same snapshot.
+        old = self._key
+        is_other_snapshot = old is not None and (old.last, old.digest) != (key.last, key.digest)
+        if self._receiver is not None and is_other_snapshot:
             await self._drop()
             self._lifecycle.check_running()
+
         self._receiver = self._store.receiver(manifest)
         self._key = key
-        self._needed, self._announced_at = chunk.needed, self._clock.seconds()
+        self._needed = chunk.needed
+        self._announced_at = self._clock.seconds()
 
     def _wait_for_room(self, position: LogId) -> None:
-        """Log that the snapshot at ``position`` does not fit. If it is needed, the disk counts as full until then."""
+        """Log that the snapshot at ``position`` does not fit. If it is needed, the disk counts as full meanwhile."""
         if position != self._logged_position:
             self._logged_position = position
             self._log.error(
@@ -489,13 +581,18 @@ class SnapshotReceiver(Part):
         receiver = self._receiver
         self._receiver = None
         self._key = None
-        return receiver.abort() if receiver is not None else succeed(None)
+        if receiver is None:
+            return succeed(None)
+        return receiver.abort()
 
     # Installing.
 
     async def _install(self, receiver: ISnapshotReceiver) -> None:
-        self._receiver = self._key = None
+        """Publish a complete snapshot, and replace the state with it, unless the node has caught up meanwhile."""
+        self._receiver = None
+        self._key = None
         await self._lifecycle.sleep(0)  # a step of the core may be in progress
+
         self._builder.abandon()
         try:
             manifest = await receiver.publish()
@@ -508,27 +605,28 @@ class SnapshotReceiver(Part):
             self._log.error("A leader's snapshot has to be sent again: {error}", error=error)
             await receiver.abort()
             return
+
         point = manifest.point
-        self._applier.disable()  # from here on, the log that it reads may be removed
+        self._applier.disable()  # from here on, the entries that the applier reads may be removed
         if not self._core.needs_install(point):
             self._applier.enable()
             if self._applied.index <= point.last.index:
                 self._space.snapshot_ended(self._applied.bytes)
             self._driver.snapshot_installed(point)
             return
+
         self._builder.abandon()  # a request may have started another one while this one was published
         self._driver.snapshot_installed(point)
         await self._applier.load()
         self._space.snapshot_ended(self._applied.bytes)
-        self._builder.count_anew()
+        self._builder.restart_counting()
         self._applier.restored()
         await self._driver.until_durable(point.last.index)
         self._log.info("installed the leader's snapshot at {position}", position=str(point.last))
 
     def _installed(self, result: Any) -> None:
         self._installing = None
-        error = getattr(result, "value", None)
-        if error is not None and not isinstance(error, CancelledError):
+        if isinstance(result, Failure) and not isinstance(result.value, CancelledError):
             self._failed(result)
 
     def _failed(self, failure: Any) -> None:
