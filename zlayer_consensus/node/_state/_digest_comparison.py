@@ -64,6 +64,7 @@ def majority_digests(membership: Membership, kind: str, reports: Mapping[int, Di
         if report.kind == kind:
             for index, digest in report.digests:
                 holders[index, digest].add(node_id)
+
     return {
         index: digest
         for (index, digest), node_ids in holders.items()
@@ -76,9 +77,15 @@ def unanimous_digest(membership: Membership, kind: str, reports: Mapping[int, Di
 
     :param reports: the report of each member, by node id.
     """
-    voters = [reports.get(node_id) for node_id in membership.all_voters]
-    each = [set(report.digests) if report is not None and report.kind == kind else set() for report in voters]
-    return max((at for at in set.intersection(*each) if at.digest != FAILED), default=None)
+    reported: list[set[DigestAt]] = []
+    for node_id in membership.all_voters:
+        report = reports.get(node_id)
+        if report is None or report.kind != kind:
+            return None
+        reported.append(set(report.digests))
+
+    common = set.intersection(*reported)
+    return max((each for each in common if each.digest != FAILED), default=None)
 
 
 def describe_difference(
@@ -100,19 +107,50 @@ def describe_difference(
     """
     digests: defaultdict[tuple[int, str], dict[int, bytes]] = defaultdict(dict)
     for node_id, report in sorted(reports.items()):
-        for index, digest in report.digests if node_id == leader_id else sorted(report.digests)[-1:]:
+        if node_id == leader_id:
+            compared = list(report.digests)
+        else:
+            compared = sorted(report.digests)[-1:]
+        for index, digest in compared:
             digests[index, report.kind][node_id] = digest
+
     for (index, kind), by_node in sorted(digests.items(), reverse=True):
-        if len(set(by_node.values())) > 1:
-            groups: dict[bytes, list[str]] = {}
-            for node_id, digest in by_node.items():
-                groups.setdefault(digest, []).append((names or {}).get(node_id) or f"node {node_id}")
-            (one, few), *_, (other, _) = ordered = sorted(groups.items(), key=lambda group: len(group[1]))
-            most = [name for _, who in ordered[1:] for name in who]
-            where = explain(one, other) if explain and kind == reports[leader_id].kind else ""
-            text = f"{' and '.join(few)} differ{'s' * (len(few) == 1)} from {' and '.join(most)} after entry {index}"
-            if len(groups) > 2:
-                text = f"{' and '.join(few + most)} have {len(groups)} different digests after entry {index}"
-            shown = ", ".join(f"{digest[:8].hex() or 'none'} at {' and '.join(who)}" for digest, who in ordered)
-            return f"{text}{where and ', in '}{where} (digests: {shown})"
+        groups = _group_by_digest(by_node, names or {})
+        if len(groups) == 1:
+            continue
+
+        text = _describe_groups(groups, index)
+        if explain and kind == reports[leader_id].kind:
+            where = explain(groups[0].digest, groups[-1].digest)
+            if where:
+                text += f", in {where}"
+        shown = ", ".join(f"{group.digest[:8].hex() or 'none'} at {' and '.join(group.names)}" for group in groups)
+        return f"{text} (digests: {shown})"
     return ""
+
+
+class _Group(NamedTuple):
+    """A digest, and the names of the members that have reported it."""
+
+    digest: bytes
+    names: list[str]
+
+
+def _group_by_digest(by_node: Mapping[int, bytes], names: Mapping[int, str]) -> list[_Group]:
+    """Group the members by their digests; the smallest group comes first."""
+    groups: dict[bytes, _Group] = {}
+    for node_id, digest in by_node.items():
+        group = groups.setdefault(digest, _Group(digest, []))
+        group.names.append(names.get(node_id) or f"node {node_id}")
+    return sorted(groups.values(), key=lambda group: len(group.names))
+
+
+def _describe_groups(groups: list[_Group], index: int) -> str:
+    """Say which members differ after the entry ``index``, given at least two groups."""
+    if len(groups) > 2:
+        everyone = [name for group in groups for name in group.names]
+        return f"{' and '.join(everyone)} have {len(groups)} different digests after entry {index}"
+
+    minority, majority = groups
+    verb = "differs" if len(minority.names) == 1 else "differ"
+    return f"{' and '.join(minority.names)} {verb} from {' and '.join(majority.names)} after entry {index}"

@@ -21,14 +21,19 @@ async def recover(node_id: int, log_store: ILogStore, store: IStateMachineStore,
     start = await log_store.open()
     check_node(log_store.identity, node_id, name)
     manifest = await store.open()
-    must_yield = log_needs_reset(start, manifest)
-    configs = [each for each in start.configs if not must_yield or each.index <= start.hard_state.commit]
+
+    needs_reset = log_needs_reset(start, manifest)
+    configs = list(start.configs)
+    if needs_reset:
+        configs = [each for each in configs if each.index <= start.hard_state.commit]
     check_owner(log_store.identity, manifest, configs)
+
     if manifest is not None:
         point = manifest.point
-        if must_yield:
+        if needs_reset:
             start = await _reset(start, point, log_store)
         start = dataclasses.replace(start, snapshot=point, last_applied=point.last.index)
+
     last = start.last.index
     # The core needs the last entry in memory, because the cluster's clock continues from that entry's timestamp.
     if not start.tail and last > start.last_applied:

@@ -1,9 +1,11 @@
 """The processor for state machines: every member applies each command, so their code has to agree on what it does.
 
-Versions and the check of a replay guard that.
+Two mechanisms protect that agreement: application versions, and a check of the state after a node has replayed its log.
 
-- ``_processor``, ``_applying``: appending commands, and applying them.
+- ``_processor``, ``_applying``: append commands to the log, and apply them.
 - ``_plain_state``: snapshots and digests of a ``FunctionStateMachine``.
-- ``_versions``, ``_conversions``, ``_replay_check``: upgrades, the snapshot after one, and the check of a replay.
-- ``_offline``: applying saved entries without a node, for the tools.
+- ``_versions``: checks that a node's version and its commands fit the cluster.
+- ``_conversions``: takes a snapshot after the cluster's version has risen.
+- ``_replay_check``: checks that replaying the log reproduces a recorded digest.
+- ``_offline``: applies saved entries without a node, for the tools.
 """

@@ -14,7 +14,11 @@ _RETRY_SECONDS: Final = 50.0
 
 
 class Conversions(Part):
-    """Takes a snapshot once the members agree after a rise, so that the old behaviour of ``apply`` is not needed."""
+    """Takes a snapshot after the application's version has risen, as soon as the members' states are known to agree.
+
+    The node then never replays the entries of the old version again, so later releases can drop the old behaviour of
+    ``apply``.
+    """
 
     def __init__(
         self, node: NodeContext, digests: Digests, store: IStateMachineStore, start_snapshot: Callable[[], object]
@@ -36,11 +40,17 @@ class Conversions(Part):
             _ = self._lifecycle.background(self._poll, "preparing the new version")
 
     async def _poll(self) -> None:
-        save_at = 0.0
+        next_attempt_at = 0.0
         await self._lifecycle.sleep(_POLL_SECONDS)
-        while (newest := self._store.newest()) is None or newest.point.last.index < self._rose_at:
-            if self._digests.has_agreed_after(self._rose_at) and self._clock.seconds() >= save_at:
-                save_at = self._clock.seconds() + _RETRY_SECONDS  # it may fail, and reports that itself
+        while not self._is_saved():
+            if self._digests.has_agreed_after(self._rose_at) and self._clock.seconds() >= next_attempt_at:
+                # The snapshot may fail. It reports that itself, so only another attempt is needed here.
+                next_attempt_at = self._clock.seconds() + _RETRY_SECONDS
                 self._start_snapshot()
             await self._lifecycle.sleep(_POLL_SECONDS)
         self._is_polling = False
+
+    def _is_saved(self) -> bool:
+        """Return whether the newest snapshot includes the entry that has raised the version."""
+        newest = self._store.newest()
+        return newest is not None and newest.point.last.index >= self._rose_at

@@ -31,7 +31,7 @@ from ._versions import VersionedDeclaration
 
 
 class Replayed(NamedTuple):
-    """What has come of a command or a timer.
+    """The outcome of a replayed command or timer.
 
     :param outcome: ``applied`` or ``refused``. If ``apply`` was not called, it is ``repeated`` for a command that its
         session has applied before, and ``rejected`` for one that its session does not allow.
@@ -45,9 +45,10 @@ class Replayed(NamedTuple):
 class OfflineReplica:
     """A replica of a state machine that belongs to no node.
 
-    Its methods raise ``ApplyFailed`` for an exception of the application, and ``CannotReplay`` if the machine waits.
+    Its methods raise ``ApplyFailed`` for an exception of the application. They raise ``CannotReplay`` if the machine
+    waits for something, because no reactor is running.
 
-    :param machine: a new one of the application.
+    :param machine: a new state machine of the application, in its initial state.
     """
 
     def __init__(self, application: Application, machine: IStateMachine) -> None:
@@ -55,15 +56,18 @@ class OfflineReplica:
         self._declaration = VersionedDeclaration(application, machine)
         self._node = _context(self._declaration)
         self._state = AppliedState(machine)
-        # With a subscriber, each outcome has the result as the machine has returned it.
-        self._applier = MachineApplier(self._node, self._state, application.types, [self], lambda _index: None)
+        # The applier reports results only if there are subscribers. Any object will do, since it is never called.
+        subscribers = [self]
+        self._applier = MachineApplier(self._node, self._state, application.types, subscribers, lambda _index: None)
         self._expected: dict[int, bytes] = {}
         """The recorded digests, by the index of the entry after which the state must have them."""
 
     @property
     def state(self) -> Any:
         """What ``read_state`` gives to its function: the machine, or its plain state."""
-        return self._machine.state if isinstance(self._machine, FunctionStateMachine) else self._machine
+        if isinstance(self._machine, FunctionStateMachine):
+            return self._machine.state
+        return self._machine
 
     def open(self, directory: str) -> None:
         """Give an empty directory to a machine that provides ``IWorkingDirectory``."""
@@ -89,9 +93,14 @@ class OfflineReplica:
         self._applier.restored()
 
     def expect_digests(self, entries: Iterable[Entry], *, only_newest: bool) -> None:
-        """Have :meth:`apply` compare the state with the digests that some entries record, if they are of its kind."""
+        """Make :meth:`apply` compare the state with the digests that are recorded in ``entries``.
+
+        Digests of another kind than the machine's are ignored.
+        """
         for entry in entries:
-            record = RecordedDigest.decode(entry.payload) if entry.kind == EntryKind.DIGEST else None
+            if entry.kind != EntryKind.DIGEST:
+                continue
+            record = RecordedDigest.decode(entry.payload)
             if record is not None and record.kind == self._declaration.digest_kind:
                 if only_newest:
                     self._expected.clear()
@@ -104,11 +113,12 @@ class OfflineReplica:
     def apply(self, entry: Entry) -> Replayed | None:
         """Apply the next entry. Return None unless it is a command, or runs a timer.
 
-        :raises ReplayDiverged: if the state then lacks an expected digest.
+        :raises ReplayDiverged: if a digest is expected after this entry, and the state has another one.
         :raises WrongApplication, VersionTooOld, TypesChanged: if the application does not fit a configuration.
         """
         if entry.kind == EntryKind.CONFIG:
             self._declaration.check_cluster(Membership.decode(entry.payload))
+
         try:
             outcome = self._node.lifecycle.in_own_context(self._apply, entry)
         except ApplyFailed as error:
@@ -116,7 +126,9 @@ class OfflineReplica:
                 raise error.__cause__ from None
             raise
         self._state.advance(entry, outcome.has_changed, 0.0)
-        if (recorded := self._expected.get(entry.index)) is not None:
+
+        recorded = self._expected.get(entry.index)
+        if recorded is not None:
             own = self._call(entry.id, "the digest of the state", self._digest)
             if own != recorded:
                 raise ReplayDiverged(entry.index, own, recorded)
@@ -152,7 +164,9 @@ def _replayed(outcome: Outcome) -> Replayed | None:
             return Replayed("refused", error)
     if outcome.entry.kind != EntryKind.COMMAND:
         return None
-    return Replayed("rejected", outcome.value) if isinstance(outcome.value, ConsensusError) else Replayed("repeated")
+    if isinstance(outcome.value, ConsensusError):
+        return Replayed("rejected", outcome.value)
+    return Replayed("repeated")
 
 
 def _context(declaration: Declaration) -> NodeContext:

@@ -1,7 +1,7 @@
 """Snapshots and digests of a ``FunctionStateMachine``, whose state is one object that ``apply`` changes in place.
 
-Applying pauses only while the state is captured. The capture is then encoded in the background. Heartbeats and
-replication go on throughout, because both steps are divided into slices.
+Applying pauses only while the state is *captured*: copied as far as later commands could change it. The capture is then
+encoded in the background. Heartbeats and replication go on throughout, because both steps are divided into slices.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class _Job:
     """One snapshot or digest.
 
     :param purpose: for the log, such as ``a snapshot``.
-    :param steps: encode the capture.
+    :param steps: an iterator that encodes the capture, a little in each step.
     :param output: the chunks that were encoded during the pause.
     :param size: the bytes that were passed on so far.
     :param seconds: the processor time so far.
@@ -55,16 +55,20 @@ class PlainState(Part):
         self._machine = machine
         self._pauses = pauses
         self._delay = node.chunk_sizes.encode_step_seconds
+        """The pause after each step. It is 0 except in simulations."""
         self._own_pauses = 0
+        """How many jobs are pausing the applying of entries now."""
         self._log_from = _LONG_SECONDS
+        """The length from which a pause is logged. It grows with each one that is logged."""
         self._snapshot: _Job | None = None
         self.seconds = 0.0
         """The processor time of the last snapshot or digest that was completed; 0 before the first."""
 
     @property
     def progress(self) -> str:
-        """What the snapshot under way has done, as text that changes as long as it advances; else empty."""
-        if (job := self._snapshot) is None:
+        """A text about the snapshot under way, which changes as long as that advances; empty if there is none."""
+        job = self._snapshot
+        if job is None:
             return ""
         return f"has written {job.size:,} bytes of its snapshot, in {job.seconds:.1f} s of processor time"
 
@@ -74,12 +78,19 @@ class PlainState(Part):
         :param worked: is called with the processor seconds, once the snapshot is complete.
         """
         capture = self._machine.capture(checks=True)
-        job = self._snapshot = _Job("a snapshot", capture, self._machine.snapshot_steps(capture))
+        job = _Job("a snapshot", capture, self._machine.snapshot_steps(capture))
+        self._snapshot = job
         try:
             with closing(self._run(job)) as items:
                 for item in items:
-                    job.size += len(item) if isinstance(item, bytes) else 0
-                    yield succeed(None) if item == b"" else item  # an empty chunk would be saved
+                    if isinstance(item, Deferred):
+                        yield item
+                    elif item:
+                        job.size += len(item)
+                        yield item
+                    else:
+                        # The step had no output. An empty chunk would be saved, so yield a fired Deferred instead.
+                        yield succeed(None)
         finally:
             self._snapshot = None
         worked(job.seconds)
@@ -108,7 +119,10 @@ class PlainState(Part):
         return digest
 
     def _run(self, job: _Job) -> Generator[bytes | Deferred[None]]:
-        """Yield the output of each step, and Deferreds to wait for. The pause does not wait for the consumer."""
+        """Yield the output of each step, and Deferreds that the consumer has to wait for.
+
+        The capture runs in a coroutine of its own, so that a slow consumer does not prolong the pause.
+        """
         try:
             yield Deferred.fromCoroutine(self._pause_for(job))
             while job.output:
@@ -118,14 +132,20 @@ class PlainState(Part):
                     yield data
                     if self._delay:
                         yield self._lifecycle.sleep(self._delay)
-                    while self._own_pauses:  # callers wait for that capture, and nobody waits for this work
+                    # Let another job's capture go first. It holds up commands, whereas nobody waits for this work.
+                    while self._own_pauses:
                         yield self._lifecycle.sleep(SLICE_SECONDS)
             self.seconds = job.seconds
         finally:
-            deque(job.capture.free(), maxlen=0)
+            for _ in job.capture.free():  # if the job has ended early, free the rest of the capture at once
+                pass
 
     async def _pause_for(self, job: _Job) -> None:
-        """Capture the state while nothing is applied, or else encode it into memory, so that no disk is waited for."""
+        """Pause the applying of entries, and capture the state.
+
+        If the state cannot be captured, encode it during the pause. The output is kept in memory, so that the pause
+        does not have to wait for the disk.
+        """
         # At a shutdown, and for the check of a replay, applying stays paused anyway, so a capture would gain nothing.
         stays_paused = self._pauses.is_paused and not self._own_pauses
         started = self._clock.seconds()
@@ -139,17 +159,30 @@ class PlainState(Part):
         finally:
             self._own_pauses -= 1
             resume()
-        if not stays_paused and (seconds := self._clock.seconds() - started) >= self._log_from:
-            self._log_from = 2 * seconds
-            obstacle = job.capture.obstacle
-            self._log.warn(
-                "node {node} applied no commands for {seconds:.1f} s, while it {did} the state for {purpose}. {advice}",
-                node=self._me.node_id,
-                seconds=seconds,
-                did="encoded" if obstacle else "captured",
-                purpose=job.purpose,
-                advice=f"It cannot do that in the background, because of {obstacle}" if obstacle else _ADVICE,
-            )
+
+        if not stays_paused:
+            self._log_long_pause(job, self._clock.seconds() - started)
+
+    def _log_long_pause(self, job: _Job, seconds: float) -> None:
+        if seconds < self._log_from:
+            return
+        self._log_from = 2 * seconds
+
+        obstacle = job.capture.obstacle
+        if obstacle:
+            did = "encoded"
+            advice = f"It cannot do that in the background, because of {obstacle}"
+        else:
+            did = "captured"
+            advice = _ADVICE
+        self._log.warn(
+            "node {node} applied no commands for {seconds:.1f} s, while it {did} the state for {purpose}. {advice}",
+            node=self._me.node_id,
+            seconds=seconds,
+            did=did,
+            purpose=job.purpose,
+            advice=advice,
+        )
 
     async def _run_paused(self, job: _Job, steps: Iterator[bytes]) -> None:
         """Run steps in slices. Work that fits into one slice is done without waiting."""
@@ -158,7 +191,8 @@ class PlainState(Part):
             if data:
                 job.output.append(data)
             if self._delay or self._clock.seconds() >= end:
-                await self._lifecycle.sleep(self._delay)  # no rest as in background work, because callers wait
+                # Unlike background work, this only yields to the reactor and does not rest, because commands wait.
+                await self._lifecycle.sleep(self._delay)
                 end = self._clock.seconds() + SLICE_SECONDS
 
     def _timed(self, job: _Job, steps: Iterator[bytes]) -> Iterator[bytes]:

@@ -18,14 +18,17 @@ from .._state._digest_comparison import RecordedDigest
 from .._state._digests import Digests
 from .._state._pauses import ApplyPauses
 
-_SEARCH_ENTRIES, _SEARCH_BYTES = 1024, 1 << 20
-"""The log is searched backwards in ranges of so many entries, each in reads of at most so many bytes."""
+_SEARCH_ENTRIES = 1024
+"""The log is searched backwards for a recorded digest, in ranges of this many entries."""
+_SEARCH_BYTES = 1 << 20
+"""The most bytes that this search reads at once."""
 
 
 class ReplayCheck(Part):
-    """Withholds the state from reads and snapshots until it has had the expected digest.
+    """Forbids reads and snapshots until the replay has reached the recorded digest's entry, and has matched the digest.
 
-    :param on_readable: called when it has.
+    :param expected: the recorded digest, or None if there is nothing to check.
+    :param on_readable: called when the check has succeeded.
     """
 
     def __init__(
@@ -48,7 +51,7 @@ class ReplayCheck(Part):
             state.forbid_reads(f"it replays its log, and has yet to check its state after entry {expected.entry}")
 
     def digest_applied(self) -> None:
-        """Check the state if the record describes the ``DIGEST`` entry that was just applied."""
+        """Check the state, if the expected digest is for the ``DIGEST`` entry that was just applied."""
         if self._expected is not None and self._expected.entry == self._state.index:
             self._checking = self._lifecycle.task(self._check(self._expected))
             _ = self._checking.addErrback(lambda _: None)  # it fails only if the state was replaced, or the node stops
@@ -76,7 +79,7 @@ class ReplayCheck(Part):
 
 
 async def newest_recorded_digest(log_store: ILogStore, kind: str, after: int, last: int) -> RecordedDigest | None:
-    """Return the newest record of a kind, if it describes an entry after the snapshot.
+    """Return the newest recorded digest of ``kind`` in the log, if it is for an entry after the snapshot.
 
     :param after: the index of the snapshot, or 0.
     :param last: the index of the log's last entry.
@@ -88,8 +91,10 @@ async def newest_recorded_digest(log_store: ILogStore, kind: str, after: int, la
         while index <= end:
             entries = await log_store.read(index, end, _SEARCH_BYTES)
             index += len(entries)
-            for payload in [entry.payload for entry in entries if entry.kind == EntryKind.DIGEST]:
-                record = RecordedDigest.decode(payload)
+            for entry in entries:
+                if entry.kind != EntryKind.DIGEST:
+                    continue
+                record = RecordedDigest.decode(entry.payload)
                 if record is not None and record.kind == kind:
                     newest = record
         if newest is not None:
