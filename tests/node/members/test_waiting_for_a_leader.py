@@ -68,9 +68,11 @@ class LongOutageTests(NodeTestCase):
             self.cluster.error(CALLS[name](node, forward=False), NotLeader, seconds=0.05)
 
     def test_calls_for_remote_callers_fail_at_once_so_that_these_try_another_member(self) -> None:
-        node = self.cut_off().without_waiting()
-        for name in CALLS.keys() - {"ensure_linearizable"}:
-            self.cluster.error(CALLS[name](node), NotLeader, seconds=0.05)
+        node = self.cut_off()
+        impatient = node.without_waiting()
+        for name in CALLS.keys() - {"ensure_linearizable", "transfer_leadership"}:
+            self.cluster.error(CALLS[name](impatient), NotLeader, seconds=0.05)
+        self.cluster.error(impatient.transfer_leadership(node.node_id), NotLeader, seconds=0.05)
 
     def test_waiting_call_fails_definitely_when_the_node_stops(self) -> None:
         node = self.cut_off()
