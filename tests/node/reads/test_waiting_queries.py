@@ -55,7 +55,7 @@ class WaitingTests(ClassTestCase):
         return self.follower.metrics().methods["matching"].calls
 
     def wait(self, evaluate: Callable[[ReadSet], Deferred[bytes]]) -> Deferred[bytes]:
-        waiting: Deferred[LiveResult] = self.follower._running().live.wait("key", "any", evaluate, b"")
+        waiting: Deferred[LiveResult] = self.follower._runtime.running().live.wait("key", "any", evaluate, b"")
         return waiting.addCallback(lambda result: result.data)
 
     def test_equal_queries_share_an_evaluation_and_each_caller_gets_its_own_copy(self) -> None:
@@ -146,7 +146,7 @@ class WaitingTests(ClassTestCase):
             return running[-1]
 
         for key in range(4):
-            _ = self.follower._running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
+            _ = self.follower._runtime.running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
         self.cluster.run(0.1)
         for _ in range(4):
             running.pop().errback(zc.DeadlineExceeded("query", 5))
@@ -239,7 +239,7 @@ class TestLiveQueries:
     def test_nothing_is_left_when_the_loop_has_been_left(self, rooms: Any) -> None:
         with Cluster(rooms, size=1) as cluster:
             assert next(cluster.watch(rooms.text(1))) == ""
-            parts: Any = cluster.node()._running()
+            parts: Any = cluster.node()._runtime.running()
             cluster.advance(11)  # a query that nobody waits for is dropped within 10 s
             assert (parts.live._queries, parts.live._readers, parts.applied.machine._written) == ({}, {}, None)
             cluster.propose(rooms.say(1, "unseen"))
