@@ -38,6 +38,7 @@ from .errors import RequestRefused as RequestRefused
 from .errors import ClusterUnreachable as ClusterUnreachable
 from .errors import UnknownCall as UnknownCall
 from .network import HttpNetwork as HttpNetwork
+from .network import INetwork as INetwork
 from .network import raft_service_resource as raft_service_resource
 from .node import Application as Application
 from .node import Change as Change
@@ -52,7 +53,9 @@ from .storage import ApplyContext as ApplyContext
 from .storage import FileLogStore as FileLogStore
 from .storage import FileStateMachine as FileStateMachine
 from .storage import FunctionStateMachine as FunctionStateMachine
+from .storage import ILogStore as ILogStore
 from .storage import IStateMachine as IStateMachine
+from .storage import IStateMachineStore as IStateMachineStore
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
 from ._calls.application import Calls as Calls
