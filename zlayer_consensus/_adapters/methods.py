@@ -84,7 +84,8 @@ def blocking_iterator(
 
     @raises_if_resumed
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
-        reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
+        reactor = self._reactor
+        source = getattr(self._target, original.__name__)(*args, **kwargs)
         while items := reactor.call(lambda: _take(source)):
             yield items[0]
 
@@ -98,7 +99,8 @@ def async_iterator(
 
     @raises_if_resumed
     async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
-        reactor, source = self._reactor, getattr(self._target, original.__name__)(*args, **kwargs)
+        reactor = self._reactor
+        source = getattr(self._target, original.__name__)(*args, **kwargs)
         while items := await reactor.acall(lambda: _take(source)):
             yield items[0]
 

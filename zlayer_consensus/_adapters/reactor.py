@@ -214,10 +214,13 @@ class PrivateReactor(_Reactor):
         """Pass what is logged in this reactor's thread on to ``logging``."""
         if threading.current_thread() is not self._loop_thread:
             return
-        name, level = event.get("log_namespace", ""), _LEVELS.get(event["log_level"].name, logging.DEBUG)
+        name = event.get("log_namespace", "")
+        level = _LEVELS.get(event["log_level"].name, logging.DEBUG)
         if not name.startswith("zlayer_consensus"):  # Twisted reports every connection as information
-            name, level = "zlayer_consensus.twisted", logging.DEBUG if level == logging.INFO else level
-        logger, failure = logging.getLogger(name), event.get("log_failure")
+            name = "zlayer_consensus.twisted"
+            level = logging.DEBUG if level == logging.INFO else level
+        logger = logging.getLogger(name)
+        failure = event.get("log_failure")
         if logger.isEnabledFor(level):
             error = None if failure is None else (failure.type, failure.value, failure.getTracebackObject())
             record = logger.makeRecord(name, level, __file__, 0, "%s", (safe_text(formatEvent(event)),), error)
@@ -263,7 +266,8 @@ class _Call:
         return [] if isinstance(outcome, Failure) else [outcome]
 
     def cancel(self) -> None:
-        running, self._running = self._running, None
+        running = self._running
+        self._running = None
         if running is not None:
             running.cancel()
             if (undo := self._undo) is not None:
@@ -288,7 +292,8 @@ def private_reactor() -> PrivateReactor:
 
 def check_threads() -> None:
     """Raise ``RuntimeError`` if the private reactor would not get a real thread."""
-    gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
+    gevent = sys.modules.get("gevent.monkey")
+    eventlet = sys.modules.get("eventlet.patcher")
     by_gevent = gevent is not None and gevent.is_module_patched("threading")
     if by_gevent or (eventlet is not None and eventlet.is_monkey_patched("thread")):
         raise RuntimeError(

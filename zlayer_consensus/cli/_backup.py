@@ -222,7 +222,8 @@ def check(path: str, out: Output) -> ExitCode:
 
 
 def _show(backup: BackupFile, path: str, out: Output) -> None:
-    header, end = backup.header, backup.end
+    header = backup.header
+    end = backup.end
     is_class = application_of(end.membership) and "evaluated" in shapes_in(end.membership.schema)
     version = "" if is_class else f", version {end.membership.levels.application}"
     is_damaged = header.directory is not None and header.directory.damage
@@ -247,7 +248,8 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
 
 def backup_fields(backup: BackupFile, path: str) -> dict[str, Any]:
     """Describe a verified backup as JSON."""
-    header, end = backup.header, backup.end
+    header = backup.header
+    end = backup.end
     directory = header.directory and msgspec.structs.asdict(header.directory)
     return {
         "file": path,
@@ -272,7 +274,8 @@ def backup_fields(backup: BackupFile, path: str) -> dict[str, Any]:
 
 def left_out(directory: DirectorySummary) -> str:
     """Say which entries the backup of a damaged directory lacks."""
-    last, committed = directory.last_index, directory.found_commit_index
+    last = directory.last_index
+    committed = directory.found_commit_index
     if directory.found_index <= last:
         return f"no entry that the directory still shows; the damage may hide entries after {last}"
     known = f"those up to {committed} were committed" if committed > last else "none is known to be committed"

@@ -74,7 +74,8 @@ def certs_command(
     # Names without hosts mean a renewal. Do not create a CA then: in the wrong directory, that would issue certificates
     # that no node trusts.
     is_new = members and all(hosts or os.path.exists(os.path.join(directory, name)) for name, hosts in members.items())
-    authority, lifetime = CertificateAuthority(directory, create=bool(is_new) and not revoke), timedelta(days=days)
+    authority = CertificateAuthority(directory, create=bool(is_new) and not revoke)
+    lifetime = timedelta(days=days)
     replaced = authority.revoke(revoke, lifetime) if revoke else []
     for folder in dict.fromkeys([*replaced, *authority.issue(members, clients, lifetime)]):
         click.echo(folder)

@@ -359,7 +359,10 @@ class Setup:
         compose: bool = False,
         restored: bool = False,
     ) -> None:
-        self._directory, self._join, self._compose, self._restored = directory, join, compose, restored
+        self._directory = directory
+        self._join = join
+        self._compose = compose
+        self._restored = restored
         self._last_id = _last_id(directory)
         if join and not first_id and not self._last_id:
             raise click.UsageError(
@@ -433,11 +436,14 @@ class Setup:
 
     def instructions(self) -> str:
         """Return what to print after the files are written: the nodes, and the commands that start them."""
-        nodes, join = self.nodes, self._join
+        nodes = self.nodes
+        join = self._join
         lines = [*(f"{self.folder(node)}: members at {node.peer}, clients at {node.client}" for node in nodes), ""]
         folders = {node.name: shlex.quote(self.folder(node)) for node in nodes}
-        tool, config = "zconsensus", shlex.quote(self._config)
-        module, path = self.application.rpartition(":")[0], ""
+        tool = "zconsensus"
+        config = shlex.quote(self._config)
+        module = self.application.rpartition(":")[0]
+        path = ""
         if module and (self._compose or not is_loopback(nodes[0].peer)):
             way = "copy it into each node's folder, or install it in /srv/zconsensus on each machine"
             way = "install it in the containers' image, too" if self._compose else way
@@ -448,7 +454,8 @@ class Setup:
             lines.append(f"The nodes import {module}: install it, or add its directory to PYTHONPATH.")
         if self._compose:
             member = join[0].rpartition(":")[0] if join else nodes[0].name
-            tool, config = f"docker compose exec {member} zconsensus", f"{_FILES}/node.toml"
+            tool = f"docker compose exec {member} zconsensus"
+            config = f"{_FILES}/node.toml"
             lines += [
                 f"Let the containers' user read the files, and start the nodes, with each folder mounted at {_FILES}:",
                 f"  sudo chown -R {_CONTAINER_USER} {' '.join(folders.values())}",
@@ -468,7 +475,8 @@ class Setup:
             ]
             lines += [f"  load='{_LOAD}'"] if self._restored else []
             for node in nodes:
-                folder, ssh = folders[node.name], f"ssh root@{node.host}"
+                folder = folders[node.name]
+                ssh = f"ssh root@{node.host}"
                 if self._restored:
                     lines.append(f'  tar -C {folder}/data -c . | {ssh} "$load" &&')
                     lines.append(f'    tar -C {folder} --exclude=./data -c . | {ssh} "$start"')

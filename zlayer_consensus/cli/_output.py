@@ -45,9 +45,11 @@ def size(count: int) -> str:
     """Return a number of bytes with three digits and a unit."""
     if count == 1:
         return "1 byte"
-    number, unit = float(count), 0
+    number = float(count)
+    unit = 0
     while number >= 999.5 and unit < len(_UNITS) - 1:
-        number, unit = number / 1000, unit + 1
+        number = number / 1000
+        unit = unit + 1
     return f"{number:.3g} {_UNITS[unit]}"
 
 
@@ -62,7 +64,8 @@ def at_time(time_ms: int) -> str:
 def passed(elapsed_ms: int) -> str:
     """Return a duration as days, hours, minutes and seconds."""
     seconds, ms = divmod(elapsed_ms, 1000)
-    minutes, hours = seconds // 60, seconds // 3600
+    minutes = seconds // 60
+    hours = seconds // 3600
     return f"{hours // 24} d {hours % 24:02}:{minutes % 60:02}:{seconds % 60:02}.{ms:03}"
 
 

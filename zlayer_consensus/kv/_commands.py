@@ -181,7 +181,8 @@ def decode_result(plain: list[Any]) -> Result:
     - ``[6, revision, lease, granted_ttl, ttl, keys]`` for the other commands about a lease;
     - ``[7, revision, changes, size, compacted]`` for the size of the history.
     """
-    number, revision = plain[0], plain[1]
+    number = plain[0]
+    revision = plain[1]
     if number == PUT:
         return PutResult(revision, plain[2], plain[3], KeyValue.of(*plain[4]) if len(plain) > 4 else None)
     if number == TXN:

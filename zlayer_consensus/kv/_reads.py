@@ -68,7 +68,8 @@ class RangeRead:
         self._request = request
         self._caller = caller
         self._timeout = timeout
-        self._index, self._present = machine.index, machine.revision
+        self._index = machine.index
+        self._present = machine.revision
         self._revision = request.revision or machine.revision
         start, self._end = bounds(request.key, request.range_end)
         self._count = machine.store.count(start, self._end, self._revision)
@@ -90,7 +91,8 @@ class RangeRead:
             while self._cursor is not None:
                 if on_part is not None and (len(kvs) >= MAX_RANGE_KEYS or size >= MAX_RESULT_BYTES):
                     written = on_part(RangeResult(self._present, tuple(kvs), True, self._count))
-                    kvs, size = [], 0
+                    kvs = []
+                    size = 0
                     if written is not None:
                         await written
                 for key, whole in await self._slice(take):
@@ -132,7 +134,9 @@ class RangeRead:
     def _limited(self, pairs: list[Pair]) -> list[Pair]:
         """Return the pairs that the limit allows. If there are more, the read ends."""
         if len(pairs) > self._left:
-            pairs, self._more, self._cursor = pairs[: self._left], True, None
+            pairs = pairs[: self._left]
+            self._more = True
+            self._cursor = None
         self._left -= len(pairs)
         return pairs
 
@@ -141,7 +145,9 @@ class RangeRead:
 
         Each page is sorted alone. The pages are merged as the keys are taken, so no step sorts the whole range.
         """
-        sort, descending, wanted = self._request.sort, self._request.descending, self._left + 1
+        sort = self._request.sort
+        descending = self._request.descending
+        wanted = self._left + 1
         by_value = sort is Target.VALUE
         runs: list[list[_Entry]] = []
         while self._cursor is not None:

@@ -95,7 +95,9 @@ class StoreReports:
 
     def problems(self, machine: KeyValueMachine, status: Status) -> Iterator[DetectedProblem]:
         """Yield the limits that the store is about to reach, or has reached."""
-        size, leases, leads = machine.memory_bytes, machine.leases, status.role == "leader"
+        size = machine.memory_bytes
+        leases = machine.leases
+        leads = status.role == "leader"
         if size >= _NEARLY * self._quota:  # the leader's quota decides, but any member may become the leader
             text = f"has a store of {size:,} bytes, and a quota of {self._quota:,}"
             yield DetectedProblem(QUOTA_REACHED if size >= self._quota and leads else QUOTA_NEAR, text)

@@ -73,7 +73,8 @@ class KeyValueApi:
 
     def add_to(self, host: Host) -> None:
         """Add the routes."""
-        read, write = partial(Policy, Right.READ, some_keys=True), partial(Policy, Right.WRITE, some_keys=True)
+        read = partial(Policy, Right.READ, some_keys=True)
+        write = partial(Policy, Right.WRITE, some_keys=True)
         host.add_route("GET HEAD", "/v1/kv/...", read(label="get"), self.get)
         host.add_route("PUT", "/v1/kv/...", write(label="put", proposes_body=True), self.put)
         host.add_route("DELETE", "/v1/kv/...", write(label="delete"), self.delete)
@@ -81,7 +82,8 @@ class KeyValueApi:
 
     def get(self, request: HttpRequest) -> Deferred[HttpResponse]:
         """Serve ``GET /v1/kv/{key}``."""
-        head, key = request.head, _key_of(request.head)
+        head = request.head
+        key = _key_of(request.head)
         if b"?" not in head.target:
             return self._store.get(request.principal, key).addCallback(_show_key)
         options = Options(head.target, _READ_OPTIONS)
@@ -129,7 +131,9 @@ def _key_of(head: Head) -> bytes:
 
 def _bounds(options: Options) -> tuple[bytes, bytes]:
     """Return the first key and the ``range_end``."""
-    prefix, start, end = options.raw("prefix"), options.raw("start"), options.raw("end")
+    prefix = options.raw("prefix")
+    start = options.raw("start")
+    end = options.raw("end")
     if prefix is not None:
         if end is not None:
             raise bad("end", "end and prefix cannot be combined")
@@ -143,7 +147,9 @@ def _bounds(options: Options) -> tuple[bytes, bytes]:
 
 def _show_put(applied: Applied[Any]) -> HttpResponse:
     result: PutResult = applied.result
-    revision, created, version = result.revision, result.create_revision, result.version
+    revision = result.revision
+    created = result.create_revision
+    version = result.version
     headers = _PUT_HEADERS % (revision, created, revision, version, applied.index)
     body = b'{"revision":%d,"create_revision":%d,"version":%d}\n' % (revision, created, version)
     return HttpResponse(200, headers, body)

@@ -54,7 +54,8 @@ class _Index:
         """How many ranges are filed under prefixes of each length, except single keys."""
 
     def add(self, watcher: Watcher) -> None:
-        prefix, ranges = watcher.prefix, self._filed.setdefault(watcher.prefix, {})
+        prefix = watcher.prefix
+        ranges = self._filed.setdefault(watcher.prefix, {})
         if watcher.bounds not in ranges and not _is_single(watcher.bounds):
             self._lengths[len(prefix)] += 1
         ranges.setdefault(watcher.bounds, {})[watcher] = None
@@ -251,13 +252,16 @@ class Watcher:
 
     def notify(self) -> None:
         """Resume the read that waits, if there is one."""
-        woken, self._woken = self._woken, None
+        woken = self._woken
+        self._woken = None
         if woken is not None and not woken.called:
             woken.callback(None)
 
     async def _read(self, send: _Send | None, lock: _Lock) -> Changes:
-        request, reader = self._request, self._reader
-        due, is_due = self._next_progress(), False
+        request = self._request
+        reader = self._reader
+        due = self._next_progress()
+        is_due = False
         try:
             while True:
                 if self._position is None and not is_due:
@@ -279,7 +283,8 @@ class Watcher:
                         if not self._offset:
                             break
                         changes = await self._next_slice()
-                due, is_due = self._next_progress(), False
+                due = self._next_progress()
+                is_due = False
         except BaseException:
             self._release()
             raise
@@ -288,7 +293,8 @@ class Watcher:
         """Wait until the watch has a position again, or until progress is due."""
         woken: Deferred[None] = Deferred()
         self._woken = woken
-        reader, timer = self._reader, None
+        reader = self._reader
+        timer = None
         if self._request.progress_seconds:  # thousands may be due at once
             timer = reader.clock.callLater(
                 max(0.0, due - reader.clock.seconds()), reader.later, self.notify, self._caller
@@ -318,13 +324,16 @@ class Watcher:
 
     def _scan(self, store: Store) -> tuple[int, list[KeyChange]]:
         """Advance by one slice; return the revision up to which the watch is complete, and the changes to report."""
-        position, found = self._position, list[KeyChange]()
+        position = self._position
+        found = list[KeyChange]()
         if position is None:
             return self._pass(store.revision), found
         if position <= store.history.dropped:
             raise self._compacted(store.history.dropped + 1)
-        (start, end), request = self.bounds, self._request
-        skip, self._offset = self._offset, 0
+        (start, end) = self.bounds
+        request = self._request
+        skip = self._offset
+        self._offset = 0
         offset = size = complete = 0
         for scanned, change in enumerate(store.history.since(position, skip)):
             revision, key, before, after = change
@@ -332,7 +341,10 @@ class Watcher:
                 if scanned >= _SCANNED or size >= MAX_RESULT_BYTES:
                     self._position = revision
                     return revision - 1, found
-                position, offset, skip, complete = revision, 0, 0, len(found)
+                position = revision
+                offset = 0
+                skip = 0
+                complete = len(found)
             if start <= key and (end is None or key < end) and (request.deletes if after is None else request.puts):
                 if size >= _FRAGMENT_BYTES:
                     # Split a revision only if it is too large by itself.

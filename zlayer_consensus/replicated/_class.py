@@ -141,10 +141,12 @@ class Replicated(Describable):
         :param failures: how often it had failed before this attempt.
         """
         calls: StoredCalls = running(self, "calls")
-        stored, now_ms = calls.get(key), self.context.elapsed_ms
+        stored = calls.get(key)
+        now_ms = self.context.elapsed_ms
         if stored is None:
             return
-        kind, former_kind = error.partition(":")[0], stored.error.partition(":")[0]
+        kind = error.partition(":")[0]
+        former_kind = stored.error.partition(":")[0]
         if not error:
             calls.put(key, None)
             if returned:

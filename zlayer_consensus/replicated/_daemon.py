@@ -22,7 +22,8 @@ from .._seam import ConversionStep, DaemonPlugin, IOwnProcessor, need, principal
 from ..node import ConsensusNode
 from ..status import ReleaseStatus, Status
 
-_DEFAULT_LIMIT, _MAX_LIMIT = 20, 200
+_DEFAULT_LIMIT = 20
+_MAX_LIMIT = 200
 _MAX_ITEMS: Final = 1000
 _CONVERSION_TIMEOUT: Final = 10.0
 _MAX_OFFSET: Final = 1 << 32
@@ -70,7 +71,8 @@ class DataApi:
         """Serve ``GET /v1/fields``. Unlike a query, it lets entries be applied while a thread decodes its items."""
         options = Options(request.uri, ("name", "key", "offset", "limit", "forward", "timeout"))
         name, key = ((each or b"").decode(errors="replace") for each in map(options.raw, ("name", "key")))
-        offset, limit = min(options.number("offset"), _MAX_OFFSET), options.number("limit") or _MAX_ITEMS
+        offset = min(options.number("offset"), _MAX_OFFSET)
+        limit = options.number("limit") or _MAX_ITEMS
         if limit > _MAX_ITEMS:
             raise bad("limit", f"limit is at most {_MAX_ITEMS}; use offset for further items")
         need(principal_of(request), Right.READ, "read fields")
@@ -95,7 +97,8 @@ class DataApi:
     async def sql(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/sql``."""
         keywords = Options(request.uri, ("forward", "timeout")).keywords
-        body, client = read_json(request, _Sql), principal_of(request)
+        body = read_json(request, _Sql)
+        client = principal_of(request)
         need(client, Right.READ, "read the database")
         if body.write:
             need(client, Right.WRITE, "change the database")
@@ -111,7 +114,8 @@ class DataApi:
         options = Options(request.uri, ("method", "failing", "offset", "limit", "forward", "timeout"))
         method = (options.raw("method") or b"").decode(errors="replace")
         only_failing = options.choice("failing", ("yes", "no")) == "yes"
-        offset, limit = min(options.number("offset"), _MAX_OFFSET), options.number("limit") or _DEFAULT_LIMIT
+        offset = min(options.number("offset"), _MAX_OFFSET)
+        limit = options.number("limit") or _DEFAULT_LIMIT
         if limit > _MAX_LIMIT:
             raise bad("limit", f"limit is at most {_MAX_LIMIT}; use offset for further calls")
         need(principal_of(request), Right.READ, "list timers")
@@ -128,7 +132,8 @@ class DataApi:
     async def change_timer(self, request: IRequest) -> bytes:
         """Serve ``POST /v1/timers``."""
         keywords = Options(request.uri, ("forward", "timeout")).keywords
-        body, client = read_json(request, _Change), principal_of(request)
+        body = read_json(request, _Change)
+        client = principal_of(request)
         need(client, Right.WRITE, "change timers")
         command = self._method("_zconsensus_change_timer", "timers to change")(client.name, body.action, body.id)
         return reply_json(request, {"method": await self._node.propose(command, retry=False, **keywords)})

@@ -93,7 +93,9 @@ def decode_calls(data: bytes) -> list[SharedCall]:
     :raises ValueError: if the data is anything else.
     """
     calls: list[SharedCall] = []
-    end, size, head = 0, len(data), _CALL_HEAD.size
+    end = 0
+    size = len(data)
+    head = _CALL_HEAD.size
     while end + head <= size:
         session, sequence, call_bytes, outcome_bytes = _CALL_HEAD.unpack_from(data, end)
         start = end + head

@@ -90,7 +90,8 @@ class Index(Generic[K, V]):
             lookup = index.lookup(equal, start, stop, after, reverse)
         except TypeError as error:
             raise TypeError(f"{index.title}: {error}") from None
-        items, view = getattr(instance, index.field), getattr(instance, "_zlayer_view", None)
+        items = getattr(instance, index.field)
+        view = getattr(instance, "_zlayer_view", None)
         entries = lookup.select(items) if view is None else view.find(lookup)
         return {key: items[key] for _, key in list(islice(entries, limit))}
 
@@ -112,13 +113,15 @@ class DeclaredIndex(NamedTuple):
         if len(equal) + (start is not None or stop is not None) > len(columns):
             raise TypeError(f"too many values, since it sorts only by {', '.join(each.name for each in columns)}")
         prefix = b"".join(map(_value_of, columns, equal))
-        low, high = prefix, prefix + END
+        low = prefix
+        high = prefix + END
         if start is not None:
             bound = _bound_of(columns[len(equal)], start)
             low, high = prefix + bound, prefix + bytes([bound[0] + 1])  # up to the next kind
         if stop is not None:
             bound = _bound_of(columns[len(equal)], stop)
-            low, high = max(low, prefix + bound[:1]), min(high, prefix + bound)
+            low = max(low, prefix + bound[:1])
+            high = min(high, prefix + bound)
         if after is not None:
             last = self._entry_of(equal[: len(self.attributes)], after)
             low, high = (low, min(high, last)) if reverse else (max(low, last + END), high)
@@ -129,7 +132,8 @@ class DeclaredIndex(NamedTuple):
         others = self.attributes[len(equal) :]
         given = after if others else (after,)
         if isinstance(given, tuple) and len(given) == len(others) + 1:
-            values, key = [*equal, *given[:-1]], given[-1]
+            values = [*equal, *given[:-1]]
+            key = given[-1]
             values += key if isinstance(key, tuple) else [key]
             if len(values) == len(self.columns):
                 return b"".join(map(_bound_of, self.columns, values))
@@ -189,7 +193,8 @@ class Lookup(NamedTuple):
 
 @cache
 def _declared(index: Index, cls: type) -> DeclaredIndex:
-    form, field = form_of(cls, tagged=False, configure=None) if is_class_type(cls) else None, str(index._field)
+    form = form_of(cls, tagged=False, configure=None) if is_class_type(cls) else None
+    field = str(index._field)
     if not isinstance(form, Record) or field not in form.fields:
         raise TypeError(f"the first argument of {index._title} must be a field, or the name of an inherited one")
     try:

@@ -61,7 +61,8 @@ def change_call(calls: StoredCalls, schedules: Mapping[str, Schedule], action: s
     :raises DomainError: if there is no such call, or the action does not apply to its kind.
     """
     key = next((each for each in calls.records.items if each[:1] in _KINDS and id_of(each) == name), b"")
-    stored, context = calls.get(key), calls.context
+    stored = calls.get(key)
+    context = calls.context
     if stored is None or stored.due_ms == NEVER_MS:
         raise DomainError("timer_not_found", f"no timer, schedule or task has the id {name!r}; it may have run already")
     is_schedule = key.startswith(SCHEDULE)

@@ -103,7 +103,8 @@ class StoredCall(NamedTuple):
 
     def encode(self) -> bytes:
         """Return the value of its record."""
-        error, defaulted = self.error.encode(), self.defaulted.encode()
+        error = self.error.encode()
+        defaulted = self.defaulted.encode()
         return _HEAD.pack(*self[1:-2], len(error), len(defaulted)) + error + defaulted + self.call
 
     @classmethod
@@ -112,7 +113,8 @@ class StoredCall(NamedTuple):
         due_ms, set_ms, is_by_wall_clock, last_run_ms, failures, error_bytes, name_bytes = _HEAD.unpack_from(value)
         middle = _HEAD.size + error_bytes
         end = middle + name_bytes
-        error, defaulted = value[_HEAD.size : middle].decode(), value[middle:end].decode()
+        error = value[_HEAD.size : middle].decode()
+        defaulted = value[middle:end].decode()
         return cls(value[end:], due_ms, set_ms, is_by_wall_clock, last_run_ms, failures, error, defaulted)
 
     @property
@@ -197,7 +199,8 @@ class Records:
     def copy(self) -> Records:
         """Return records that can be changed independently."""
         made = Records()
-        made.items, made.releases = self.items.copy(), self.releases
+        made.items = self.items.copy()
+        made.releases = self.releases
         made.queues = {queue: each.copy() for queue, each in self.queues.items()}
         return made
 
@@ -295,7 +298,8 @@ def join_changes(records: Mapping[bytes, bytes | None], data: bytes) -> bytes:
 
 
 def _describe_call(key: bytes, value: bytes | None) -> str:
-    kind, rest = key[:1], key[1:]
+    kind = key[:1]
+    rest = key[1:]
     if kind in (TIMER, SCHEDULE):
         what = f"a timer of {method_in(rest)}" if kind == TIMER else f"the schedule of {rest.decode(errors='replace')}"
     else:
@@ -318,7 +322,8 @@ def _describe_call(key: bytes, value: bytes | None) -> str:
 def describe_records(changes: Iterable[RecordChange]) -> Iterator[str]:
     """Yield a line for each change of a record that an operator may want to see."""
     for key, value in changes:
-        kind, name = key[:1], key[1:].decode(errors="replace")
+        kind = key[:1]
+        name = key[1:].decode(errors="replace")
         if kind in _STORED_CALLS:
             yield _describe_call(key, value)
         elif kind == PAUSE:

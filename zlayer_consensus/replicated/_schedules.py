@@ -44,7 +44,8 @@ class Schedule:
     def __init__(self, every: float | timedelta | None, cron: str | None, timezone: str | None) -> None:
         if (every is None) == (cron is None) or (cron is None and timezone is not None):
             raise TypeError("a schedule has either every, or cron and perhaps timezone")
-        self._cron, self._every_ms = cron, 0
+        self._cron = cron
+        self._every_ms = 0
         self.is_cron = cron is not None
         if cron is None:
             seconds = seconds_in("every", every)

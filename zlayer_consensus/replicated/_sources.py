@@ -69,7 +69,8 @@ def _sources_of(module: Mapping[str, Any]) -> list[str]:
     Only those count that belong to its distribution, and are in the folder that has it or its top-level package. The
     list is empty for a module without source, as in a frozen program.
     """
-    path, spec = module.get("__file__") or "", module.get("__spec__")
+    path = module.get("__file__") or ""
+    spec = module.get("__spec__")
     # The loader also reads from an archive.
     read = getattr(module.get("__loader__"), "get_data", lambda name: Path(name).read_bytes())
     own_package = (spec and spec.parent) or ""
@@ -80,13 +81,15 @@ def _sources_of(module: Mapping[str, Any]) -> list[str]:
         return []
     # A script has no spec, and imports from the folder of its real file, whose name need not be that of a module.
     file = Path(path).absolute() if spec else Path(path).resolve()
-    start, root = spec.name if spec else file.stem, file.parent
+    start = spec.name if spec else file.stem
+    root = file.parent
     packages = list(accumulate(own_package.split("."), "{}.{}".format)) if own_package else []
     for _ in packages:
         root = root.parent
     is_own = _own_files(root, file.relative_to(root).as_posix())
     unread = list(names.union(packages) - {start})
-    sources, seen = {}, {start, *unread}
+    sources = {}
+    seen = {start, *unread}
     while unread:
         name, star, _ = unread.pop().partition(".*")
         stem = name.replace(".", "/")

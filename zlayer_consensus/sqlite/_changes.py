@@ -69,7 +69,8 @@ class StatementEncoder:
 
     def start(self, section: Section) -> None:
         """Begin a section."""
-        self._section, self._texts = section, {}
+        self._section = section
+        self._texts = {}
 
     def add(self, sql: str, values: Values, number: int, rows: int, error: str) -> None:
         """Append a statement.
@@ -101,7 +102,8 @@ def decode_changes(data: bytes) -> Iterator[Section | Statement]:
 
     :raises ValueError: if these are not the changes of a database.
     """
-    view, end = memoryview(data), 0
+    view = memoryview(data)
+    end = 0
     texts: list[str] = []
     while end < len(data):
         start = end + _LENGTH.size

@@ -163,7 +163,8 @@ class Connection(Database):
         try:
             if self._take is None:
                 return cursor.fetchall()
-            writes, rows = not cursor.is_readonly, list(self._take(cursor))
+            writes = not cursor.is_readonly
+            rows = list(self._take(cursor))
             if writes:
                 skip_rows(cursor)
             return rows
@@ -210,7 +211,8 @@ class Connection(Database):
         try:
             self._compile(sql, parameters)
         except _ERRORS_OF_VALUES as first:
-            error, compiles = first, False
+            error = first
+            compiles = False
         if self._explanation:
             return sqlite3.NotSupportedError(self._explanation)
         if isinstance(error, sqlite3.Error):
@@ -407,7 +409,8 @@ def single_statement(sql: str) -> tuple[str, str]:
         raise sqlite3.ProgrammingError("You can only execute one statement at a time.")
     statement = "".join(statements)
     words = words_of(statement)
-    keyword, depth = next(words, ""), 0
+    keyword = next(words, "")
+    depth = 0
     if keyword == "with":  # the keyword is the first word after a table expression, other than a comma
         for word, following in pairwise(words):
             depth += (word == "(") - (word == ")")

@@ -21,7 +21,9 @@ def run_sql(db: Database, script: str, may_write: bool) -> str:
 
     :raises DomainError: with the reason ``invalid_sql``. A mistake of an operator is no failure of the application.
     """
-    statements, changed, where = list(statements_of(script)), 0, ""
+    statements = list(statements_of(script))
+    changed = 0
+    where = ""
     if not statements or (len(statements) > 1 and not may_write):
         raise DomainError(
             "invalid_sql", f"expected one statement, not {len(statements)}; only a write may have several"

@@ -59,7 +59,8 @@ _KEYWORDS: Final = frozenset(
     ]
 )
 """The words that change a definition, and that a name in quotes could be mistaken for."""
-_VIRTUAL_COLUMN, _EXPRESSION = 2, -2
+_VIRTUAL_COLUMN = 2
+_EXPRESSION = -2
 
 
 def create_records(writer: Writer) -> None:
@@ -109,7 +110,8 @@ def digest(reader: Connection, must_pause: Callable[[], bool] = bool) -> bytes:
     """
     parts = [sha256(encode(schema_of(reader))), *(sha256() for _ in range(_TABLE_GROUPS))]
     for number, table in enumerate(tables_of(reader)):
-        part, (values, ending) = parts[1 + number % _TABLE_GROUPS], _select(reader, table)
+        part = parts[1 + number % _TABLE_GROUPS]
+        (values, ending) = _select(reader, table)
         for start in range(0, len(values), _COLUMNS_PER_SELECT):
             some = values[start : start + _COLUMNS_PER_SELECT]
             try:
@@ -134,7 +136,8 @@ def explain(tables: list[str], one: bytes, other: bytes) -> str:
 
 
 def _hash_rows(reader: Connection, values: list[str], ending: str, must_pause: Callable[[], bool]) -> bytes:
-    total, end = sha256(), time.monotonic() + _HASH_SECONDS
+    total = sha256()
+    end = time.monotonic() + _HASH_SECONDS
     with reader.scan(f"SELECT {', '.join(values)} {ending}") as rows:
         for row in rows:
             total.update(encode(row))
@@ -178,7 +181,8 @@ def copy_pages(path: str, reader: Reader) -> None:
 
     :raises StorageFull: if the copy would fill the disk, which would stop the node.
     """
-    needed, free = size_of(reader) + _SPARE_BYTES, shutil.disk_usage(os.path.dirname(path)).free
+    needed = size_of(reader) + _SPARE_BYTES
+    free = shutil.disk_usage(os.path.dirname(path)).free
     if free < needed:
         raise StorageFull("a copy", reader.path, f"it needs {needed} bytes, and {free} are free")
     [(page_bytes,)] = reader.run("PRAGMA page_size")

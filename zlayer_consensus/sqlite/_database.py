@@ -151,11 +151,14 @@ def last_name_in(sql: str) -> str:
 
 def statements_of(script: str) -> Iterator[tuple[int, str]]:
     """Yield the statements of a script, each with the number of its first line. Comments between them are left out."""
-    start, line, counted = None, 1, 0
+    start = None
+    line = 1
+    counted = 0
     for found in TOKEN.finditer(script):
         if start is None and found[1] not in (None, ";"):
             start = found.start()
-            line, counted = line + script.count("\n", counted, start), start
+            line = line + script.count("\n", counted, start)
+            counted = start
         elif start is not None and found[1] == ";" and _is_complete(script[start : found.end()]):
             yield line, script[start : found.start()]
             start = None
@@ -293,7 +296,8 @@ def _converted(row: dict[str, Any], kind: type[_T]) -> _T:
 
 @cache
 def _struct_like(named_tuple: Any) -> Any:
-    hints, defaults = hints_of_fields(named_tuple, named_tuple._fields), named_tuple._field_defaults
+    hints = hints_of_fields(named_tuple, named_tuple._fields)
+    defaults = named_tuple._field_defaults
     fields = [(name, hints.get(name, Any), defaults.get(name, msgspec.NODEFAULT)) for name in named_tuple._fields]
     return msgspec.defstruct(named_tuple.__name__, fields)
 

@@ -81,11 +81,13 @@ class Functions:
 
     def start(self, seed: int, time_ms: int) -> None:
         """Use the seed and the time of a command or a migration from now on."""
-        self._seed, self._vfs.time_ms = seed, time_ms
+        self._seed = seed
+        self._vfs.time_ms = time_ms
 
     def seed(self, statement: int) -> None:
         """Start the random numbers of a statement. They do not depend on those that earlier ones have drawn."""
-        self._statement, self._draws = statement, 0
+        self._statement = statement
+        self._draws = 0
 
     def close(self) -> None:
         """Release the connection that has SQLite's own functions."""

@@ -53,7 +53,8 @@ class _Table:
         terms: list[tuple[int, str, object]] = []
         for at in range(info.nConstraint):
             if info.get_aConstraint_op(at) == apsw.SQLITE_INDEX_CONSTRAINT_EQ and info.get_aConstraint_usable(at):
-                column, collation = info.get_aConstraint_iColumn(at), info.get_aConstraint_collation(at)
+                column = info.get_aConstraint_iColumn(at)
+                collation = info.get_aConstraint_collation(at)
                 terms.append((column, collation, info.get_aConstraint_rhs(at)))
                 # The planner offers an ON term to the left table of a LEFT JOIN, too, although it does not restrict
                 # that. Only if the term is accepted does it notice, and ask again without it.
@@ -83,7 +84,8 @@ class Planner:
     """
 
     def __init__(self, db: Connection) -> None:
-        self._shadow, self._lock = apsw.Connection(":memory:"), Lock()
+        self._shadow = apsw.Connection(":memory:")
+        self._lock = Lock()
         self._offers: list[_Offer] = []
         self._columns: dict[str, list[_Column]] = {}
         self._opaque: set[str] = set()

@@ -59,7 +59,8 @@ class Tracker:
         return jobs.query(partial(run, each) for each in batch).addCallback(ended)
 
     def _planner_for(self, reader: Reader) -> Planner:
-        schema, known = (reader.path, reader.run("PRAGMA schema_version")), self._planner
+        schema = (reader.path, reader.run("PRAGMA schema_version"))
+        known = self._planner
         if known is None or known[0] != schema:
             known = self._planner = schema, Planner(reader)
         return known[1]
@@ -118,4 +119,5 @@ class _Hook:
                 return
         except Exception:  # such as text that is not UTF-8. It must not fail a statement at this member alone
             pass
-        self.parts, self._keys = {EVERYTHING}, {}
+        self.parts = {EVERYTHING}
+        self._keys = {}

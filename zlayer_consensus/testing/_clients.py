@@ -73,7 +73,8 @@ class ClientNetwork:
         site, medium = self.site(*found)
         client = HttpSocket(medium, "client", lambda call: call(), is_server=False)
         server = HttpSocket(medium, address, lambda call: call(), is_server=True)
-        client.peer, server.peer = server, client
+        client.peer = server
+        server.peer = client
         server.switch_to(site.buildProtocol(CLIENT))
         factory.noisy = False
         client.switch_to(factory.buildProtocol(CLIENT))

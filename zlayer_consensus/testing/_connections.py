@@ -193,7 +193,8 @@ class Socket:
 
     def _next_packet(self) -> None:
         """Queue one packet on the link. Connections thus take turns, and a heartbeat does not wait for an append."""
-        medium, ends = self._medium, (self.address, self.peer.address)
+        medium = self._medium
+        ends = (self.address, self.peer.address)
         while self._unsent and not self.forgotten:
             if wait := medium.occupy(*ends, min(len(self._unsent[0].data), PACKET_BYTES)):
                 medium.clock.callLater(wait, self._packet_left)
@@ -215,7 +216,8 @@ class Socket:
 
     def _arrive(self) -> None:
         """Deliver the oldest packet in transit, unless it is lost."""
-        medium, ends = self._medium, (self.address, self.peer.address)
+        medium = self._medium
+        ends = (self.address, self.peer.address)
         packet = self._in_transit[0][1]
         if self.forgotten:
             return

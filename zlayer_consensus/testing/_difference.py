@@ -15,7 +15,8 @@ def difference(one: Any, other: Any, path: str = "state") -> tuple[str, str, str
     :returns: its path, and what each state has there, as text; None if there is none.
     """
     if type(one) is type(other):
-        mine, theirs = dict(contents(one)), dict(contents(other))
+        mine = dict(contents(one))
+        theirs = dict(contents(other))
         indexed = type(one) in (list, tuple, deque, *MAPPINGS)
         for key in {**mine, **theirs}:
             place = f"{path}[{shown(key)}]" if indexed else f"{path}.{key}"

@@ -33,7 +33,8 @@ class InPlaceCheck:
             return
         state = machine.state
         if state != self._initial:
-            self.unchanged, self.problem = False, ""
+            self.unchanged = False
+            self.problem = ""
             return
         # Reducers often return the pair of the new state and a result.
         for value in (result, *(result if type(result) is tuple else ())):

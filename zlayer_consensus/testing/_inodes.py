@@ -58,7 +58,8 @@ class Content:
         if end > len(self.cached):
             self.cached.extend(bytes(end - len(self.cached)))
         self.cached[offset:end] = data
-        dirty, sectors = self.dirty, range(offset // SECTOR, -(-end // SECTOR))
+        dirty = self.dirty
+        sectors = range(offset // SECTOR, -(-end // SECTOR))
         if dirty:
             for sector in sectors:
                 dirty.pop(sector, None)
@@ -103,7 +104,8 @@ class Content:
 
     def _copy(self, first: int, last: int, size: int) -> None:
         """Write a range of sectors to the disk."""
-        start, end = first * SECTOR, min(last * SECTOR, size, len(self.cached))
+        start = first * SECTOR
+        end = min(last * SECTOR, size, len(self.cached))
         if start >= 0:
             self.durable[start:end] = self.cached[start:end]
 
@@ -126,8 +128,10 @@ class Content:
         """Yield the unsynced changes. A sector of zeros beyond the durable end is only a change of the size."""
         resized = len(self.cached) != len(self.durable)
         for sector, stamp in self.dirty.items():
-            start, end = sector * SECTOR, (sector + 1) * SECTOR
-            was, now = self.durable[start:end], self.cached[start:end]
+            start = sector * SECTOR
+            end = (sector + 1) * SECTOR
+            was = self.durable[start:end]
+            now = self.cached[start:end]
             if was != now and (len(was) == len(now) or was.rstrip(b"\0") != now.rstrip(b"\0")):
                 yield Unsynced(self, "sector", sector, path, stamp)
         if resized:
@@ -153,7 +157,8 @@ class Content:
             other._persist(kept, size)
         if other.cached != other.durable:
             other._digest = []
-        other.cached, other.dirty = other.durable, {}
+        other.cached = other.durable
+        other.dirty = {}
         other._shared = True
         return other
 

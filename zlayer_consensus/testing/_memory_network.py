@@ -209,7 +209,8 @@ class MemoryNetwork:
 
     def _connection_closed(self, source: str, target: str, envelope: Envelope) -> None:
         """Notify the service at ``target`` if that was its last connection from ``source``."""
-        attached, pair = self._services.get(target), (source, target)
+        attached = self._services.get(target)
+        pair = (source, target)
         has_stream = any(each.is_server and each.ends == pair for each in self._sockets)
         if attached is not None and not has_stream and pair not in self._callers:
             attached[1](attached[0].disconnected, envelope)
@@ -458,7 +459,8 @@ class _WatchedService:
     def _respond(self, result: Any, envelope: Envelope, request: RpcRequest) -> Any:
         network = self._network
         if self._is_attached() and network.watch is not None:
-            network.request, network.addressee = request, envelope.target_id
+            network.request = request
+            network.addressee = envelope.target_id
             network.watch("error" if isinstance(result, Failure) else "reply", self._source, self._target, result)
         return result if self._is_attached() else Deferred()  # `watch` may have killed the process
 
@@ -491,9 +493,11 @@ def _refuse(target: str, failure: Failure, _name: str = "", body: bytes | None =
 def _as_received(result: Any, envelope: Envelope, target: str) -> Any:
     """Return a reply or an error after a round trip through the wire codec."""
     if isinstance(result, Failure):
-        name, (status, body) = "", _refuse(target, result)
+        name = ""
+        (status, body) = _refuse(target, result)
     else:
-        status, (name, body) = 200, encode_reply(envelope, result)
+        status = 200
+        (name, body) = encode_reply(envelope, result)
     try:
         return decode_response(name, status, body, address=target, envelope=envelope)
     except ConsensusError:
@@ -573,7 +577,8 @@ class _Endpoint:
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None = None
     ) -> Deferred[RpcReply]:
         """Send one RPC."""
-        network, source = self._network, self.address
+        network = self._network
+        source = self.address
         address = network.aliases.get(address, address)
         if self.stopped:
             return fail(PeerUnreachable(address, "this network was stopped", sent=False))

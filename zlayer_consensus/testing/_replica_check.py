@@ -78,7 +78,8 @@ class ReplicaCheck:
 
     def _guard_frozen(self, machine: FunctionStateMachine, method: Callable[..., object], *arguments: Any) -> object:
         """Call ``apply`` or ``on_timer``, and check that this does not change a capture from before."""
-        first, index = arguments[0], arguments[-1].index
+        first = arguments[0]
+        index = arguments[-1].index
         checked = self._guarded[type(first)]
         if not self.is_enabled or index in checked or len(checked) >= _CHECKED:
             return method(*arguments)
@@ -99,7 +100,8 @@ class ReplicaCheck:
             outcome, _, details = parts_of(error)  # a dataclass may lack the attributes of its base
             shown = repr((error, outcome, details))
         else:
-            outcome, shown = types.response_codec(change.command).encode(change.result), repr(change.result)
+            outcome = types.response_codec(change.command).encode(change.result)
+            shown = repr(change.result)
         first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
         if outcome != first:
             first_shown, shown = contrast(first_shown, shown)
@@ -121,7 +123,8 @@ class ReplicaCheck:
         """
         seen: dict[int, tuple[ConsensusNode, object]] = {}
         for node in nodes:
-            digest, machine = _digest(node), node.machine
+            digest = _digest(node)
+            machine = node.machine
             first, expected = seen.setdefault(node.metrics().last_applied, (node, digest))
             if _differ(expected, digest):
                 where = ""
@@ -138,7 +141,8 @@ class ReplicaCheck:
         if self.is_enabled and not self.failure:
             self.failure = next(filter(None, (NodeInternals(node).digest_alarm for node in nodes)), "")
         if failure := self.failure:
-            self.failure, self.is_enabled = "", False
+            self.failure = ""
+            self.is_enabled = False
             raise AssertionError(failure)
 
 
@@ -148,7 +152,8 @@ def _state_of(node: ConsensusNode) -> object:
 
 def _digest(node: ConsensusNode) -> tuple[object, object] | None:
     """Return the kind of a node's digest, and the digest; None if there is none at the moment."""
-    machine, found = node.machine, list[bytes]()
+    machine = node.machine
+    found = list[bytes]()
     if IStateDigest.providedBy(machine):
         _ = maybeDeferred(machine.state_digest).addCallbacks(found.append, lambda _: None)
         return (machine.digest_kind, found[0]) if found else None

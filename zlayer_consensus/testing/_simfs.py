@@ -149,7 +149,9 @@ class SimulatedFileSystem:
         root = copier.copy(self._root)
         assert isinstance(root, Directory)
         other._root = root
-        other.lost_files, other.torn_files, other.lost_renames = copier.lost, copier.torn, copier.renames
+        other.lost_files = copier.lost
+        other.torn_files = copier.torn
+        other.lost_renames = copier.renames
         return other
 
     def image(self) -> Hashable:
@@ -186,7 +188,8 @@ class SimulatedFileSystem:
 
     def used(self) -> int:
         """Return the total size of all files in bytes."""
-        used, pending = 0, [self._root]
+        used = 0
+        pending = [self._root]
         while pending:
             for inode in pending.pop().names.values():
                 if isinstance(inode, Directory):

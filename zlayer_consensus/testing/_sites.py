@@ -42,7 +42,8 @@ class WithErrorResponses(Resource):
 
     def __init__(self, resource: IResource, site: LimitedSite) -> None:
         super().__init__()
-        self._resource, self._site = resource, site
+        self._resource = resource
+        self._site = site
 
     def render(self, request: Any) -> Any:
         """Pass the request on."""

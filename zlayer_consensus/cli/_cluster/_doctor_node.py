@@ -107,11 +107,13 @@ def silent_process(process: int, address: str, reason: str) -> Finding:
 
     :param address: the address that was tried.
     """
-    problem, remedy = "", f"see what it does: journalctl -u zconsensus; top -p {process}"
+    problem = ""
+    remedy = f"see what it does: journalctl -u zconsensus; top -p {process}"
     try:
         with open(f"/proc/{process}/stat", encoding="utf-8", errors="replace") as file:
             if file.read().rpartition(")")[2].split()[0] == "T":
-                problem, remedy = ", because it is suspended", f"let it continue: kill -CONT {process}"
+                problem = ", because it is suspended"
+                remedy = f"let it continue: kill -CONT {process}"
     except OSError:
         pass  # it has just ended
     return Finding(

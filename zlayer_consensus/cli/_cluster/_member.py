@@ -128,7 +128,8 @@ async def _while_catching_up(
 
     :param change: makes an attempt, with a timeout.
     """
-    clock, progress = client.clock, None
+    clock = client.clock
+    progress = None
     end = clock.seconds() + (remote.timeout or math.inf)
     while True:
         started = clock.seconds()

@@ -61,7 +61,8 @@ def diff(a: DataDirectory, b: DataDirectory, out: Output, payloads: Payloads) ->
     one, other = sides
     if _different_clusters(one, other):
         return _nothing(out, "A and B belong to different clusters")
-    first, last = max(one.first, other.first), min(one.last, other.last)
+    first = max(one.first, other.first)
+    last = min(one.last, other.last)
     boundary = first - 1
     terms = [side.index.term_at(boundary) if boundary else 0 for side in sides]
     if None not in terms and terms[0] != terms[1]:
@@ -79,15 +80,18 @@ def _compared(
     out: Output, a: DataDirectory, b: DataDirectory
 ) -> tuple[tuple[_Side, _Side], tuple[Entry, Entry] | None]:
     """Return both sides, and the first pair of entries that differ, if any."""
-    one, other = _side("A", a), _side("B", b)
-    first, last = max(one.first, other.first), min(one.last, other.last)
+    one = _side("A", a)
+    other = _side("B", b)
+    first = max(one.first, other.first)
+    last = min(one.last, other.last)
     comparable = first <= last and not _different_clusters(one, other)
     return (one, other), _first_difference(out, one, other, first, last) if comparable else None
 
 
 def _different_clusters(one: _Side, other: _Side) -> bool:
     """Return whether the logs belong to different clusters. A node that has not joined one may be in the other's."""
-    mine, theirs = one.identity.cluster_id, other.identity.cluster_id
+    mine = one.identity.cluster_id
+    theirs = other.identity.cluster_id
     return bool(mine and theirs) and mine != theirs
 
 
@@ -104,7 +108,8 @@ def _side(name: str, directory: DataDirectory) -> _Side:
 
 
 def _show_side(out: Output, side: _Side) -> None:
-    identity, index = side.identity, side.index
+    identity = side.identity
+    index = side.index
     fields = {
         "side": side.name,
         "directory": side.directory.path,

@@ -81,7 +81,8 @@ def as_owner(path: str) -> Iterator[None]:
     if owner is None or owner.pw_uid == 0 or os.geteuid() != 0:
         yield
         return
-    groups, group = os.getgroups(), os.getegid()
+    groups = os.getgroups()
+    group = os.getegid()
     os.setgroups(os.getgrouplist(owner.pw_name, owner.pw_gid))
     os.setegid(owner.pw_gid)
     os.seteuid(owner.pw_uid)

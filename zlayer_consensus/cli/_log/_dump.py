@@ -192,7 +192,8 @@ class _Dump:
             self._damage(name, 0, each.size, each.problem)
         if each.header is None or start is None:
             return
-        files, again = self._directory.files, self._directory.should_reread
+        files = self._directory.files
+        again = self._directory.should_reread
         records = scan_records(files, each.path, each.header, start, again)
         try:
             for record in _counted(records, start, each.size, advance):

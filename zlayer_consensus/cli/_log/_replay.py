@@ -61,7 +61,8 @@ def replay(
 
 def _notes(saved: SavedState, before: int | None, state: bool) -> Iterator[str]:
     """Yield what the reader has to know about the entries that are going to be applied."""
-    start, last = saved.point.last.index, saved.last_index if before is None else before - 1
+    start = saved.point.last.index
+    last = saved.last_index if before is None else before - 1
     earlier = f"; --from can go back to entry {saved.earliest_index}" if saved.earliest_index <= start else ""
     yield f"the replay starts from {f'the snapshot of entry {start}' if start else 'the initial state'}{earlier}"
     if last == start:
@@ -101,7 +102,8 @@ class _OutcomeLines:
             fields["refusal"] = {"reason": reason, "message": message, "details": _shown(details)[0]}
             text = f"{outcome}, {reason}: {message}"
         elif value is not None:
-            fields["error"], text = value.code, f"{outcome}, {value}"
+            fields["error"] = value.code
+            text = f"{outcome}, {value}"
         else:
             text = outcome
         what = command if entry.kind == EntryKind.COMMAND else kind_name(entry).upper()
@@ -143,7 +145,8 @@ def _values(path: str, value: Any, outer: dict[int, str]) -> Iterator[tuple[str,
     elif (first := next(contents(value), None)) is None or len(outer) > MAX_DEPTH:
         yield path, _repr(value)
     else:
-        inner, has_fields = outer | {id(value): path}, isinstance(first[0], str) and type(value) not in MAPPINGS
+        inner = outer | {id(value): path}
+        has_fields = isinstance(first[0], str) and type(value) not in MAPPINGS
         if has_fields:
             yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
         for key, item in contents(value):

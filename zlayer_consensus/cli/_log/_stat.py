@@ -87,7 +87,8 @@ def _identity(directory: DataDirectory, out: Output, identity: Identity | None) 
         text = out.bad("BAD" if state == "bad" else "not readable")
         out.put("identity", {**fields, "identity": state}, f"{out.heading('identity')}  {text}, {running}")
         return
-    cluster, incarnation = identity.cluster_id.hex(), identity.incarnation.hex()
+    cluster = identity.cluster_id.hex()
+    incarnation = identity.incarnation.hex()
     fields |= {
         "identity": "ok",
         "node_id": identity.node_id,
@@ -132,7 +133,9 @@ def _origin(directory: DataDirectory, active: Segment) -> tuple[str, int, str]:
 
 def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorrupt | None:
     """Print the log's range, terms and times; return damage of its oldest or newest entry."""
-    first, last, runs = index.purged.index + 1, index.last, index.terms()
+    first = index.purged.index + 1
+    last = index.last
+    runs = index.terms()
     count = last.index - index.purged.index
     oldest: Entry | None = None
     newest: Entry | None = None
@@ -179,7 +182,9 @@ def _show_segments(directory: DataDirectory, out: Output, found: Findings) -> No
     out.text(f"{out.heading('segments')}  {amount(len(segments), 'file')}, no gap between them")
     out.text(f"  {'file':<46} {'first':>9} {'last':>9} {'entries':>9} {'used':>11} {'allocated':>11}")
     for each in segments:
-        first, last, used = each.first, each.last, each.end + each.seal_bytes
+        first = each.first
+        last = each.last
+        used = each.end + each.seal_bytes
         count = max(0, last - first + 1)
         name = directory.name(each.path)
         fields = {
@@ -239,7 +244,8 @@ def _snapshot(directory: DataDirectory, out: Output, each: SnapshotFile) -> None
     if each.position is not None:
         fields |= {"index": each.position.index, "term": each.position.term}
     if each.manifest is not None:
-        manifest, point = each.manifest, each.manifest.point
+        manifest = each.manifest
+        point = each.manifest.point
         fields |= {
             "bytes": manifest.size,
             "parts": len(manifest.parts),
@@ -255,7 +261,8 @@ def _snapshot(directory: DataDirectory, out: Output, each: SnapshotFile) -> None
 
 
 def _other_files(directory: DataDirectory, out: Output, found: Findings | None) -> None:
-    files, layout = directory.files, directory.layout
+    files = directory.files
+    layout = directory.layout
     reserve = files.size(layout.reserve) if files.exists(layout.reserve) else 0
     text = (
         amount(reserve, "byte") if reserve else out.warning("none: the disk is full, or the node has not started yet")
@@ -263,7 +270,8 @@ def _other_files(directory: DataDirectory, out: Output, found: Findings | None) 
     out.put("reserve", {"bytes": reserve}, f"{out.heading('reserve')}  {text}")
     for each in files.list(layout.quarantine) if files.exists(layout.quarantine) else ():
         path = f"{layout.quarantine}/{each}"
-        size, name = files.size(path), directory.name(path)
+        size = files.size(path)
+        name = directory.name(path)
         out.put("quarantine", {"file": name, "bytes": size}, f"  {printable(name)}  {size:,} bytes")
     leftovers = [*(found.leftovers if found is not None else ()), *list_snapshots(files, directory.snapshots)[1]]
     if files.exists(f"{layout.directory}/{IDENTITY_NAME}.tmp"):

@@ -69,7 +69,9 @@ class Backend(Keys):
     def with_primitives(self, execute: Execute, read: Read, open_watch: _Open) -> Backend:
         """Return a backend with other primitives, which is closed together with this one."""
         other = copy(self)
-        other._execute, other._read, other._open_watch = execute, read, open_watch
+        other._execute = execute
+        other._read = read
+        other._open_watch = open_watch
         return other
 
     def _check_open(self) -> None:

@@ -128,7 +128,9 @@ class Keys:
         :return: the number of all deleted keys, and the revision after the last part.
         """
         rest = range_of(prefix)
-        start, end, deleted = rest.key, rest.range_end, 0
+        start = rest.key
+        end = rest.range_end
+        deleted = 0
         stop = end
         while True:
             try:
@@ -196,7 +198,8 @@ class Keys:
                 yield each
             if not page.more:
                 return
-            start, revision = page.kvs[-1].key + b"\0", revision or page.revision
+            start = page.kvs[-1].key + b"\0"
+            revision = revision or page.revision
             size = sum(len(each.key) + len(each.value) for each in page.kvs)
             limit = max(1, min(MAX_RANGE_KEYS, limit * MAX_RESULT_BYTES // size))
 
@@ -238,7 +241,8 @@ class RemoteKeys(Keys):
 
     async def send_command(self, command: Command, timeout: float, silence: float | None) -> Result:
         """Send a valid command."""
-        data, parse = encode(command), partial(_result_of, command)
+        data = encode(command)
+        parse = partial(_result_of, command)
         if isinstance(command, KeepAlive | TimeToLive):
             return await self._calls.propose_repeatable(data, timeout, silence, parse)
         return await self._calls.propose(data, timeout, parse)
@@ -286,7 +290,8 @@ def range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b
     prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
     if not all(isinstance(each, bytes) for each in (prefix, start, end)):
         raise TypeError("the key must be bytes or str")
-    first, bound = max(prefix, start, _FIRST_KEY), prefix_end(prefix)
+    first = max(prefix, start, _FIRST_KEY)
+    bound = prefix_end(prefix)
     if end == TO_THE_END:  # as a bound given here, it is before every key
         return Range(first + b"\0", first + b"\0")
     return Range(first, end if end and (bound == TO_THE_END or end < bound) else bound)

@@ -149,7 +149,8 @@ class Lease:
             result: LeaseResult = await self._backend.execute(Grant(self.ttl), end - sent)
             # After an election, too little of the lease may be left. It has no keys, and runs out by itself.
             if self._clock.seconds() - sent < self.ttl / 2:
-                self._id, self._sent = result.lease, sent
+                self._id = result.lease
+                self._sent = sent
                 return
         raise DeadlineExceeded("the grant of a lease", timeout)
 
@@ -178,7 +179,8 @@ class Lease:
 
     async def _renew(self) -> None:
         async def keep_alive(_seconds: float = 0.0) -> tuple[float, LeaseResult | None]:
-            sent, timeout = self._clock.seconds(), min(self.remaining, self._backend.timeout)
+            sent = self._clock.seconds()
+            timeout = min(self.remaining, self._backend.timeout)
             return sent, await self._backend.execute(KeepAlive(self._id), timeout, silence) if timeout else None
 
         silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), retry_delays()

@@ -75,7 +75,9 @@ class LocalClient(BaseKeyValueClient):
 
     async def _write(self, command: Command, timeout: float) -> Result:
         """Write in the node's session, which repeats a command after every temporary error but ``Overloaded``."""
-        closed, delays, end = self._disconnected, retry_delays(), self.clock.seconds() + timeout
+        closed = self._disconnected
+        delays = retry_delays()
+        end = self.clock.seconds() + timeout
         while True:
             closed.check()
             left = max(0.001, end - self.clock.seconds())

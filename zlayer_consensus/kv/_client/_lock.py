@@ -163,7 +163,8 @@ class Lock:
 
         This never fails, and may be called again; see :meth:`Lease.revoke`.
         """
-        was_held, clock = self.held, self._backend.clock
+        was_held = self.held
+        clock = self._backend.clock
         trusted_until = clock.seconds() + self.lease.remaining
 
         def revoked(deleted: int | None) -> None:
@@ -282,7 +283,8 @@ class Lock:
             except DomainError as error:
                 if error.reason != "too_many_keys":
                     raise
-                written, found = await self._backend.execute(put), None
+                written = await self._backend.execute(put)
+                found = None
         except DomainError as error:
             if error.reason == "lease_not_found":
                 raise LockLost(self._queue.text, _DELETED) from None
@@ -344,7 +346,8 @@ class Election:
         :return: the acquired lock, which has the fencing token, and tells when the leadership is lost.
         :raises DeadlineExceeded: after ``timeout``. The other errors are those of :meth:`Lock.acquire`.
         """
-        earlier, self._lock = self._lock, Lock(self._backend, self.name, to_bytes(value), self._ttl, timeout)
+        earlier = self._lock
+        self._lock = Lock(self._backend, self.name, to_bytes(value), self._ttl, timeout)
         lock = self._lock
         if earlier is not None:
             _ = earlier.release()
@@ -395,7 +398,8 @@ class Election:
         return next(iter(self._queue.contenders(result)), None)
 
     async def _change_after(self, result: RangeResult) -> RangeResult:
-        queue, leader = self._queue, self._leader_in(result)
+        queue = self._queue
+        leader = self._leader_in(result)
         key, range_end = (queue.prefix, queue.range.range_end) if leader is None else (leader.key, b"")
         while self._leader_in(result) == leader:
             await queue.changes(key, range_end, result.revision)

@@ -50,7 +50,8 @@ class LockWatch:
             return True
         if revision < self._since:
             return False
-        deleted, is_first = Deferred[bool](), not self._waiting
+        deleted = Deferred[bool]()
+        is_first = not self._waiting
         self._waiting.setdefault(key, {})[deleted] = revision
         if is_first:
             self._backend.lock_watches[self._backend, self._request] = self
@@ -65,7 +66,8 @@ class LockWatch:
                 self._end()
 
     async def _run(self) -> None:
-        backend, request = self._backend, self._request
+        backend = self._backend
+        request = self._request
         keys = Range(request.key, request.range_end, keys_only=True)
         while not self._ended.has_happened:
             if len(backend.lock_streams) < backend.max_lock_watches:

@@ -80,7 +80,8 @@ class KeyValueClient(BaseKeyValueClient, ClusterClient):
             agent=agent,
         )
         BaseKeyValueClient.__init__(self, self.clock, timeout)
-        self._backend.max_watches, self._backend.max_lock_watches = max_watches, _LOCK_WATCHES
+        self._backend.max_watches = max_watches
+        self._backend.max_lock_watches = _LOCK_WATCHES
         self._backend.check_thread = self._cluster.check
         self._keys = RemoteKeys(self._cluster)
 

@@ -126,7 +126,8 @@ class HttpWatch(Protocol):
         return PeerUnreachable(self._url, reason, sent=True)
 
     def _wake(self) -> None:
-        waiting, self._waiting = self._waiting, None
+        waiting = self._waiting
+        self._waiting = None
         if waiting is not None:
             waiting.callback(None)
 

@@ -196,7 +196,8 @@ class WatchStream:
         """Receive one report of progress, or whole revisions. A part of a revision is dropped with its connection."""
         if self._open is None:
             self._open = await self._backend.open_watch(attrs.evolve(self._request, start_revision=self._next))
-        watch, events = self._open, list[Event]()
+        watch = self._open
+        events = list[Event]()
         try:
             while True:
                 changes = await watch.read()
@@ -223,14 +224,17 @@ class WatchStream:
         self._wake()
 
     def _disconnect(self) -> None:
-        fetching, self._fetching = self._fetching, None
+        fetching = self._fetching
+        self._fetching = None
         if fetching is not None:
             fetching.cancel()
-        watch, self._open = self._open, None
+        watch = self._open
+        self._open = None
         if watch is not None:
             watch.close()
         self._started.discard(self)
-        unsubscribe, self._unsubscribe = self._unsubscribe, None
+        unsubscribe = self._unsubscribe
+        self._unsubscribe = None
         if unsubscribe is not None:
             unsubscribe()
 

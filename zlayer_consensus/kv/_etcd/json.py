@@ -69,7 +69,8 @@ def decode_watches(body: bytes) -> dict[int, Watch]:
         watch_id = request.watch_id or next(number for number in count() if number not in watches)
         if watch_id in watches:
             raise invalid("create_request.watch_id", "is that of an earlier watch")
-        watch, seconds = request.translate(_PROGRESS_NOTIFY_SECONDS), request.progress_seconds
+        watch = request.translate(_PROGRESS_NOTIFY_SECONDS)
+        seconds = request.progress_seconds
         watches[watch_id] = evolve(watch, progress_seconds=seconds, require_leader=True) if seconds else watch
     return watches
 
@@ -100,7 +101,9 @@ def _message(kind: type[_Request], value: Any, path: str) -> _Request:
     if path.count(".") > 2 * MAX_TXN_DEPTH:  # each level has an operation and its request
         rule = f"transactions are nested at most {MAX_TXN_DEPTH} levels deep"
         raise RequestRefused("too_many_operations", rule, {"limit": MAX_TXN_DEPTH})
-    parsers, prefix, fields = _parsers_of(kind), path and path + ".", {}
+    parsers = _parsers_of(kind)
+    prefix = path and path + "."
+    fields = {}
     for spelling, each in value.items():
         if each is not None and spelling in parsers:
             name, parse = parsers[spelling]

@@ -63,7 +63,8 @@ class GrpcHost:
         except ImportError as error:
             reason = f"install this package with its extra grpc, and restart the node ({error})"
             return lambda site: site.refuse_http2(reason)
-        admission, gate = self._host.admission, self._host.listener.gate
+        admission = self._host.admission
+        gate = self._host.listener.gate
         methods = grpc.Services(
             store, responder, admission, gate.check_password, gate.identify, self.not_ready
         ).methods()

@@ -189,7 +189,8 @@ class _Compare(Struct):
             self.value,
             self.lease,
         )
-        target, comparison = _TARGETS[self.target.name], kv.Comparison[self.result.name]
+        target = _TARGETS[self.target.name]
+        comparison = kv.Comparison[self.result.name]
         return kv.Compare(_required(self.key), target, comparison, operands[self.target], self.range_end)
 
 

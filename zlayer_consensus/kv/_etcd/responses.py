@@ -285,7 +285,8 @@ class Responder:
 
     def watch_changes(self, watch_id: int, changes: kv.Changes) -> WatchResponse:
         """Return a message with events, or with none to report progress."""
-        header, events = self.header(changes.revision, stale=True), list(map(_event, changes.events))
+        header = self.header(changes.revision, stale=True)
+        events = list(map(_event, changes.events))
         return {"header": header, "watch_id": watch_id, "fragment": changes.fragment, "events": events}
 
     def watch_canceled(self, watch_id: int, compact_revision: int = 0) -> WatchResponse:
@@ -313,7 +314,9 @@ class Responder:
             if has_to_wait:  # or a long queue for the lock could overflow the stack
                 await self._budget.wait()
             revision, ids = await self._store.leases(stale=True)
-            header, starts, parts = self.header(revision), range(0, len(ids) or 1, _LEASES_PER_PART), []
+            header = self.header(revision)
+            starts = range(0, len(ids) or 1, _LEASES_PER_PART)
+            parts = []
             for start in starts:
                 if start:
                     await self._budget.wait()

@@ -126,8 +126,10 @@ class EtcdApi:
 
     def range(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``kv/range``. Only a large response is sent in chunks."""
-        message, options = json.decode(requests.RangeRequest, request.body), read_options(request.head)
-        wanted, stale = message.translate(), message.serializable
+        message = json.decode(requests.RangeRequest, request.body)
+        options = read_options(request.head)
+        wanted = message.translate()
+        stale = message.serializable
         if wanted == Range(wanted.key) and not stale:
             return self._get(request.principal, wanted.key, options)
         stream = self._streams.create(request)
@@ -174,7 +176,8 @@ class EtcdApi:
 
     def watch(self, request: HttpRequest) -> Deferred[Response]:
         """Serve ``watch``, until the client disconnects or a watch fails."""
-        watches, timeout = json.decode_watches(request.body), read_options(request.head).get("timeout")
+        watches = json.decode_watches(request.body)
+        timeout = read_options(request.head).get("timeout")
         stream = self._streams.create(request, timeout=None)
         return stream.respond(Deferred.fromCoroutine(self._watch(request, watches, timeout, stream)))
 
@@ -182,7 +185,8 @@ class EtcdApi:
         self, request: HttpRequest, watches: dict[int, Watch], timeout: float | None, stream: Stream
     ) -> bytes:
         """Write the messages of some watches, and return the last one. Either all watches are opened, or none."""
-        responder, head = self._responder, request.head
+        responder = self._responder
+        head = request.head
 
         def send(response: responses.WatchResponse) -> Awaitable[None]:
             return stream.write(json.encode_line(response))

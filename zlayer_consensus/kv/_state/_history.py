@@ -119,7 +119,8 @@ class History:
             _, key, before, after = self._events[position]
             if before is not None:
                 self._bytes -= len(before)
-                of_key, event = self._of_key[key], (revision, key, None, after)
+                of_key = self._of_key[key]
+                event = (revision, key, None, after)
                 self._events[position] = of_key[bisect_left(of_key, revision, key=_revision)] = event
 
     def _position(self, revision: int) -> int:

@@ -191,7 +191,8 @@ class KeyValueMachine:
         It covers the history's limits, length and range of revisions, but not its contents: each change in the history
         was part of an earlier digest.
         """
-        store, history = self._store, self._store.history
+        store = self._store
+        history = self._store.history
         window = (history.compacted, history.dropped, history.changes, history.size, len(history))
         numbers = _NUMBERS.pack(store.revision, *window, self.index)
         return store.digest() + store.leases.digest() + sha256(numbers).digest()
@@ -223,7 +224,8 @@ class KeyValueMachine:
 
         One call ends a bounded number of leases and keys. Further timer entries end the others.
         """
-        store, leases = self._store, self._store.leases
+        store = self._store
+        leases = self._store.leases
         first_revision = store.revision + 1
         ended: list[int] = []
         keys = 0
@@ -287,9 +289,13 @@ class KeyValueMachine:
     # --- commands
 
     def _execute(self, command: Command | AsClient, context: ApplyContext) -> list[Any]:
-        self._client, self._visited, self._read_bytes, self._max_visited = "", 0, 0, MAX_VISITED_KEYS
+        self._client = ""
+        self._visited = 0
+        self._read_bytes = 0
+        self._max_visited = MAX_VISITED_KEYS
         if isinstance(command, AsClient):
-            self._client, command = command.name, command.command
+            self._client = command.name
+            command = command.command
         if isinstance(command, Put | Delete | Range | Txn):
             operation = self._choose(command) if isinstance(command, Txn) else command
             match operation:
@@ -319,7 +325,10 @@ class KeyValueMachine:
 
     def _put(self, put: Put) -> list[Any]:
         self.puts += 1
-        store, key, value, lease = self._store, put.key, put.value, put.lease
+        store = self._store
+        key = put.key
+        value = put.value
+        lease = put.lease
         previous: list[list[bytes]] = []
         if lease or put.prev_kv or put.ignore_value or put.ignore_lease:
             old = store.get(key)
@@ -348,7 +357,8 @@ class KeyValueMachine:
 
     def _range(self, request: Range) -> list[Any]:
         self.ranges += 1
-        store, sort = self._store, request.sort
+        store = self._store
+        sort = request.sort
         pairs = self._visit(request, request.revision)
         count = len(pairs)
         pairs = [] if request.count_only else within_bounds(request, pairs)
@@ -414,7 +424,8 @@ class KeyValueMachine:
     # --- leases
 
     def _lease_command(self, command: Grant | KeepAlive | Revoke | TimeToLive, context: ApplyContext) -> list[Any]:
-        store, leases = self._store, self._store.leases
+        store = self._store
+        leases = self._store.leases
         if isinstance(command, Revoke):
             deleted = self._end_lease(self._own_lease(command.lease).id)
             return [DELETE, store.revision_so_far, deleted]
@@ -479,7 +490,8 @@ _HOLDS: dict[Comparison, Callable[[Any, Any], bool]] = {
 
 def _holds(compare: Compare, record: bytes | None) -> bool:
     """Return whether a comparison is true for a record, or for a missing key if that is None."""
-    holds, operand = _HOLDS[compare.comparison], compare.operand
+    holds = _HOLDS[compare.comparison]
+    operand = compare.operand
     if not isinstance(operand, bytes):
         return holds(field_of(compare.target, record) if record else 0, operand)
     # The value may be large, so only a prefix is copied. One byte more than the operand shows whether it is longer.

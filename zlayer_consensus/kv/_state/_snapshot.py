@@ -94,12 +94,14 @@ class Snapshot(Iterator[bytes]):
         parts = [b"K"]
         size = 0
         walked = 0
-        start, after = self._cursor or b"", self._cursor is not None
+        start = self._cursor or b""
+        after = self._cursor is not None
         if after:
             passed = [key for key, _ in self._aside.items(end=start + b"\x00")]
             for key in passed:
                 self._aside.remove(key)
-        now, then = self._store.items(start, after=after), self._aside.items(start, after=after)
+        now = self._store.items(start, after=after)
+        then = self._aside.items(start, after=after)
         for key, record in _merge(now, then):
             self._cursor = key
             walked += 1
@@ -114,7 +116,8 @@ class Snapshot(Iterator[bytes]):
     def _past(self) -> bytes:
         parts = [b"V"]
         size = 0
-        pop, pack = self._events.pop, _EVENT.pack
+        pop = self._events.pop
+        pack = _EVENT.pack
         for _ in range(min(self._block_items, len(self._events))):
             revision, key, before, _ = pop()
             if before is None:

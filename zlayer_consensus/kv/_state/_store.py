@@ -169,7 +169,8 @@ class Store:
         old = self._records.get(key)
         revision = self.revision + 1
         if old is None:
-            create, version = revision, 1
+            create = revision
+            version = 1
         else:
             create, _, version, _, _ = RECORD_HEAD.unpack_from(old)
             version += 1
@@ -275,8 +276,10 @@ class Store:
     def loaded(self, revision: int, compacted: int, dropped: int, history_changes: int, history_bytes: int) -> None:
         """Finish loading a snapshot."""
         self.revision = revision
-        self.history.compacted, self.history.dropped = compacted, dropped
-        self.history.changes, self.history.size = history_changes, history_bytes
+        self.history.compacted = compacted
+        self.history.dropped = dropped
+        self.history.changes = history_changes
+        self.history.size = history_bytes
         # Not trimmed: the history may exceed its window, and has to be that of the replica that took the snapshot.
         self.history.loaded()
 

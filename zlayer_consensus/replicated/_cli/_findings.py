@@ -20,7 +20,8 @@ def _migrations(cluster: ClusterView) -> Iterator[Finding]:
     for node_id, status in sorted(cluster.statuses.items()):
         if (release := status.release) is None or not release.pending or release.unfit or not status.members:
             continue
-        name, migrations = cluster.name(node_id), ", ".join(release.pending)
+        name = cluster.name(node_id)
+        migrations = ", ".join(release.pending)
         if release.is_migrating:
             if not any(problem.kind == "slow_migration" for problem in status.problems):
                 text = f"runs the migrations {migrations}, for {release.migration_seconds:.0f} s so far"

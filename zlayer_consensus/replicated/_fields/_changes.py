@@ -46,7 +46,8 @@ def batches(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]
         size += size_of(item)
         if size >= _MAX_BYTES or len(batch) == _MAX_ITEMS:
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
     if batch:
         yield batch
 
@@ -62,14 +63,18 @@ def pair_size(pair: tuple[Any, bytes]) -> int:
 
 def puts(name: str, pairs: Iterable[tuple[Any, bytes]]) -> Iterator[Change]:
     """Yield the changes that add or replace items of a table."""
-    keys, items, size = [], [], 0
+    keys = []
+    items = []
+    size = 0
     for key, item in pairs:  # not with batches, since nearly every command comes here
         keys.append(from_key(key))
         items.append(item)
         size += _key_size(key) + len(item)
         if size >= _MAX_BYTES or len(keys) == _MAX_ITEMS:
             yield [PUT, name, keys, items]
-            keys, items, size = [], [], 0
+            keys = []
+            items = []
+            size = 0
     if keys:
         yield [PUT, name, keys, items]
 
@@ -103,16 +108,19 @@ def edits(name: str, wanted: Iterable[Edit]) -> Iterator[Change]:
     batch: list[Edit] = []
     size = items_in_batch = shift = growth = 0
     for start, length, inserted in wanted:
-        at, removed = start, length
+        at = start
+        removed = length
         for items in batches(inserted, len) if inserted else [inserted]:
             batch.append((at + shift, removed, items))
             growth += len(items) - removed
             size += sum(map(len, items))
             items_in_batch += len(items) or 1
-            at, removed = at + removed, 0
+            at = at + removed
+            removed = 0
             if size >= _MAX_BYTES or items_in_batch >= _MAX_ITEMS:
                 yield [EDIT, name, batch]
-                batch, shift = [], shift + growth
+                batch = []
+                shift = shift + growth
                 size = items_in_batch = growth = 0
     if batch:
         yield [EDIT, name, batch]
@@ -162,9 +170,11 @@ def key_text(key: Any) -> str:
 
 def _differences(old: list[bytes], new: list[bytes]) -> list[Edit]:
     start = _common(old, new)
-    old, new = old[start:], new[start:]
+    old = old[start:]
+    new = new[start:]
     end = _common(old[::-1], new[::-1])
-    old, new = old[: len(old) - end], new[: len(new) - end]
+    old = old[: len(old) - end]
+    new = new[: len(new) - end]
     found = min(_by_search(old, new), _by_position(old, new), key=lambda way: sum(len(each[2]) for each in way))
     return [(start + at, removed, items) for at, removed, items in found]
 

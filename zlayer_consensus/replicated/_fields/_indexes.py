@@ -62,7 +62,9 @@ class Indexes:
                     columns = columns_of(cbor.loads(shape), attributes, {each.name: each for each in declared})
                     defaults[attributes] = [(each.name, each.default) for each in columns[: len(attributes)]]
         if defaults != self._defaults:
-            self._defaults, self._entries, self.missing = defaults, {}, []
+            self._defaults = defaults
+            self._entries = {}
+            self.missing = []
 
     def reset(self, table: dict[Any, bytes]) -> None:
         """Start from no entries. Those of the items in the table are left to :meth:`build`."""

@@ -128,7 +128,8 @@ class Pages:
         return None if isinstance(stored, bytes) else len(stored)
 
     def _page(self, name: str, items: Iterable[tuple[Any, bytes]]) -> Page:
-        taken, size = [], 0
+        taken = []
+        size = 0
         for key, data in items:
             taken.append((key, data))
             size += len(data) + len(dumps(from_key(key)))

@@ -39,7 +39,8 @@ class Cache:
         item = self._items.get((codec, data), self)
         if item is self:
             if len(self._items) >= _MAX_CACHED_ITEMS or self._bytes >= _MAX_CACHED_BYTES:
-                self._items, self._bytes = {}, 0
+                self._items = {}
+                self._bytes = 0
             item = self._items[codec, data] = codec.decode(data, key)
             self._bytes += len(data)
         return codec.copy_item(item)

@@ -53,15 +53,19 @@ class _Sequence(Collection, MutableSequence[Any]):
         """Return the real collection, for a change that may move its items."""
         self._resizes += 1
         if not self._is_whole:
-            self._tail, self._head, self._used = self._real_copy(), [], {}
-            self._first, self._is_whole = self._end, True
+            self._tail = self._real_copy()
+            self._head = []
+            self._used = {}
+            self._first = self._end
+            self._is_whole = True
         return self._tail
 
     def __len__(self) -> int:
         return len(self._head) + self._end - self._first + len(self._tail)
 
     def _position(self, index: Any) -> int:
-        at, size = operator.index(index), len(self)
+        at = operator.index(index)
+        size = len(self)
         if not -size <= at < size:
             raise IndexError(f"{self._REAL.__name__} index out of range")
         return at % size
@@ -96,7 +100,9 @@ class _Sequence(Collection, MutableSequence[Any]):
     def __delitem__(self, index: Any) -> None:
         position = self._position(index)
         self._resizes += 1
-        is_first, is_last, has_stored = position == 0, position == len(self) - 1, self._first < self._end
+        is_first = position == 0
+        is_last = position == len(self) - 1
+        has_stored = self._first < self._end
         if is_first and self._head:
             self._head.pop()
         elif is_last and self._tail:
@@ -141,8 +147,11 @@ class _Sequence(Collection, MutableSequence[Any]):
         """Remove all items, without decoding any."""
         self._resizes += 1
         self._is_cleared = bool(self._stored)
-        self._tail, self._head, self._used = self._empty(), [], {}
-        self._first, self._is_whole = self._end, True
+        self._tail = self._empty()
+        self._head = []
+        self._used = {}
+        self._first = self._end
+        self._is_whole = True
 
     def remove(self, item: Any, /) -> None:
         """Remove the first item that equals this one."""
@@ -163,11 +172,14 @@ class _Sequence(Collection, MutableSequence[Any]):
     __add__, __mul__, __rmul__ = map(on_copy, ("__add__", "__mul__", "__rmul__"))
 
     def _changes(self) -> Iterator[Change]:
-        codec, stored = self._reader.codec, self._stored
+        codec = self._reader.codec
+        stored = self._stored
         if self._is_whole:
             yield from replacement(codec.name, None if self._is_cleared else stored, codec.encode_whole(self._tail))
             return
-        first, end, shift = self._first, self._end, len(self._head) - self._first
+        first = self._first
+        end = self._end
+        shift = len(self._head) - self._first
         changed = []
         for at in sorted(self._assigned if codec.is_immutable else self._used):
             if first <= at < end and (data := codec.encode(self._used[at], at + shift)) != stored[at]:

@@ -55,7 +55,8 @@ class Difference:
         self.other: list[str] = []
         self.extended = deepcopy(recorded)
         """The recorded shape with what was added."""
-        self._recorded, self._declared = recorded, declared
+        self._recorded = recorded
+        self._declared = declared
         self._compared: set[tuple[int, int]] = set()
         self._copies: dict[int, int] = {}
         self._compare(0, 0, name)

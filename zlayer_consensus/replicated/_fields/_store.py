@@ -153,7 +153,8 @@ class Sequence:
 
     def edit(self, edits: list[Edit]) -> int:
         """Make edits, whose positions ascend and refer to the present items. Return the growth in bytes."""
-        slots, first = self._slots, self._first
+        slots = self._slots
+        first = self._first
         growth = 0
         for at, count, items in edits:
             growth += sum(map(len, items)) - sum(map(len, slots[first + at : first + at + count]))
@@ -251,7 +252,8 @@ class Store:
         :param written: gets the parts of indexes that have new entries, for live queries.
         :raises ValueError: if one is of an unknown kind.
         """
-        fields, sizes = self.fields, self._sizes
+        fields = self.fields
+        sizes = self._sizes
         for kind, name, *arguments in changes:
             if name in self.indexes:
                 self._update_indexes(kind, name, arguments, written)
@@ -264,9 +266,11 @@ class Store:
             elif kind == EDIT:
                 sizes[name] += fields[name].edit(*arguments)
             elif kind == TABLE:
-                fields[name], sizes[name] = {}, 0
+                fields[name] = {}
+                sizes[name] = 0
             elif kind == SEQUENCE:
-                fields[name], sizes[name] = Sequence([], *arguments), 0
+                fields[name] = Sequence([], *arguments)
+                sizes[name] = 0
             elif kind == SHAPE:
                 self.shapes = {**self.shapes, name: arguments[0]}
             elif kind == DROP:

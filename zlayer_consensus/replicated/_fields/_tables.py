@@ -149,9 +149,11 @@ class _Table(Collection):
 
     def clear(self) -> None:
         """Remove all items, without decoding any."""
-        resizes, is_cleared = self._resizes + bool(self), self._is_cleared or bool(self._base)
+        resizes = self._resizes + bool(self)
+        is_cleared = self._is_cleared or bool(self._base)
         self._start({}, self._reader)
-        self._resizes, self._is_cleared = resizes, is_cleared
+        self._resizes = resizes
+        self._is_cleared = is_cleared
 
     def _stored_key(self, key: Any) -> Any:
         """Return the table's own key for one that it has."""
@@ -238,7 +240,9 @@ class DictField(_Table, MutableMapping[Any, Any]):
         """Return the entries of a lookup, given those that the store has found, if it could."""
         if stored is None or self._is_cleared:
             return lookup.select(self)
-        reader, used, gone = self._reader, self._used, self._gone
+        reader = self._reader
+        used = self._used
+        gone = self._gone
         if not reader.codec.has_plain_keys:
             stored = ((entry, reader.key(key)) for entry, key in stored)
         untouched = (each for each in stored if each[1] not in gone and each[1] not in used)
@@ -478,8 +482,10 @@ class SetField(_Table):
     symmetric_difference, __or__, __sub__, __xor__ = map(
         on_copy, ("symmetric_difference", "__or__", "__sub__", "__xor__")
     )
-    __ior__, __isub__ = _for_sets(update), _for_sets(difference_update)
-    __iand__, __ixor__ = _for_sets(intersection_update), _for_sets(symmetric_difference_update)
+    __ior__ = _for_sets(update)
+    __isub__ = _for_sets(difference_update)
+    __iand__ = _for_sets(intersection_update)
+    __ixor__ = _for_sets(symmetric_difference_update)
 
 
 def _hashable(member: Any) -> Any:

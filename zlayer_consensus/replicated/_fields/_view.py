@@ -190,7 +190,8 @@ class View:
         return self._access.codecs[name]
 
     def _load(self, codec: FieldCodec) -> Any:
-        stored, cache = self._store.fields.get(codec.name), self._access.cache
+        stored = self._store.fields.get(codec.name)
+        cache = self._access.cache
         if stored is None:  # it is stored when this release first leads
             return getattr(self._access.cls(), codec.name)
         if codec.kind is None:
@@ -253,7 +254,9 @@ class View:
 
     def revoke(self, error: Callable[[], BaseException]) -> None:
         """Make every further use of the instance and of its collections raise an error."""
-        self._error, self._values, self._store = error, {}, _NOTHING
+        self._error = error
+        self._values = {}
+        self._store = _NOTHING
         for proxy in list(self._proxies.values()):
             proxy._revoke(error)
         self.instance = None  # no cycle is left for the garbage collector

@@ -168,7 +168,8 @@ class LogStoreContract(Base):
         :meta private:
         """
         wanted = list(expected)
-        first, last = wanted[0].index, wanted[-1].index
+        first = wanted[0].index
+        last = wanted[-1].index
         self.assertEqual(await store.read(first, last, ROOMY), wanted)
         one_by_one: list[Entry] = []
         while len(one_by_one) < len(wanted):
@@ -194,7 +195,8 @@ class LogStoreContract(Base):
     @contract_test
     async def test_store_has_node_id_and_unique_incarnation(self) -> None:
         """A store belongs to one node, and has a unique incarnation, which reveals a wiped disk."""
-        one, other = await self.opened(), self.make_separate_store()
+        one = await self.opened()
+        other = self.make_separate_store()
         await other.open()
         self.addCleanup(other.close)
         self.assertEqual(one.identity.node_id, self.node_id)
@@ -240,7 +242,8 @@ class LogStoreContract(Base):
         self._require_durable()
         store = await self.opened()
         await store.close()
-        threads, descriptors = set(threading.enumerate()), len(os.listdir("/dev/fd"))
+        threads = set(threading.enumerate())
+        descriptors = len(os.listdir("/dev/fd"))
         again = self.reopen(store)
         self.assertEqual(set(threading.enumerate()) - threads, set())
         self.assertLessEqual(len(os.listdir("/dev/fd")), descriptors, "it has opened a file or a connection")

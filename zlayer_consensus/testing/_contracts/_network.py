@@ -193,7 +193,8 @@ class RecordingService:
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         self.arrived.append((envelope, request))
         result = self.handler(envelope, request)
-        came, self._next = self._next, Deferred()
+        came = self._next
+        self._next = Deferred()
         came.callback(None)
         return result
 
@@ -281,7 +282,8 @@ class NetworkContract(Base):
 
         :meta private:
         """
-        address, service.address = service.address, ""
+        address = service.address
+        service.address = ""
         if address:
             await self.stop_serving(address)
 

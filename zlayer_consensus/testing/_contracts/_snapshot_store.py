@@ -238,7 +238,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_second_snapshot_at_same_position_is_ignored(self) -> None:
         """A second snapshot of the same position, taken or received, changes nothing."""
-        store, other = await self.opened(), await self.opened()
+        store = await self.opened()
+        other = await self.opened()
         await save(store, point(5), [b"state"])
         await save(store, point(5), [b"state"])
         await self.transfer(store, other)
@@ -292,7 +293,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_received_snapshot_equals_the_original(self) -> None:
         """A received snapshot equals that of the sender, and is marked as installed, also after a restart."""
-        source, target = await self.opened(), await self.opened()
+        source = await self.opened()
+        target = await self.opened()
         sent = await save(source, point(5))
         await save(target, point(2), [b"old"])
         manifest = await self.transfer(source, target)
@@ -305,7 +307,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_receiver_refuses_data_with_wrong_offset_or_length(self) -> None:
         """Data that overlaps, leaves a gap, or is too long is refused, and changes nothing."""
-        target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (_, manifest, data) = await self.saved(point(5))
         receiver = target.receiver(manifest)
         self.assertEqual((receiver.position, receiver.complete), ((0, 0), False))
         await receiver.write(0, 0, data[:100])
@@ -328,7 +331,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_receiver_refuses_a_damaged_part(self) -> None:
         """A damaged part is refused when it is complete, and has to be sent again."""
-        target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (_, manifest, data) = await self.saved(point(5))
         receiver = target.receiver(manifest)
         await receiver.write(0, 0, data[:100])
         await refused(self, ValueError, receiver.write(0, 100, data[100:-1] + bytes([data[-1] ^ 1])))
@@ -340,7 +344,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_receiver_resumes_interrupted_transfer(self) -> None:
         """A second receiver for the same snapshot continues the interrupted transfer."""
-        target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (_, manifest, data) = await self.saved(point(5))
         await target.receiver(manifest).write(0, 0, data[:1000])
         receiver = target.receiver(Manifest(manifest.point, manifest.parts, manifest.installed))
         self.assertEqual(receiver.position, (0, 1000))
@@ -351,7 +356,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_transfer_of_another_snapshot_starts_from_the_beginning(self) -> None:
         """The snapshot of another leader starts from the beginning, and the rest of the first one is refused."""
-        target, (_, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (_, manifest, data) = await self.saved(point(5))
         _, other_manifest, other_data = await self.saved(point(6), [b"other"])
         first = target.receiver(manifest)
         await first.write(0, 0, data[:1000])
@@ -366,7 +372,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_aborted_transfer_keeps_old_snapshot(self) -> None:
         """An aborted transfer does not change the old snapshot, and starts from the beginning next time."""
-        target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (source, manifest, data) = await self.saved(point(5))
         await save(target, point(2), [b"old"])
         receiver = target.receiver(manifest)
         await receiver.write(0, 0, data[:1000])
@@ -380,7 +387,8 @@ class StateMachineStoreContract(Base):
     @contract_test
     async def test_partial_transfer_is_discarded_on_restart(self) -> None:
         """After a restart, an interrupted transfer starts again, and the old snapshot stays."""
-        target, (source, manifest, data) = await self.opened(), await self.saved(point(5))
+        target = await self.opened()
+        (source, manifest, data) = await self.saved(point(5))
         await save(target, point(2), [b"old"])
         await target.receiver(manifest).write(0, 0, data[:1000])
         target = await self.reopened(target)

@@ -239,7 +239,8 @@ class NodeCrashContract(_Crashes):
         :meta private:
         """
         files = SimulatedFileSystem()
-        log, store = self.make_log(files, GatedExecutor()), self.make_machine_store(files, GatedExecutor())
+        log = self.make_log(files, GatedExecutor())
+        store = self.make_machine_store(files, GatedExecutor())
         outcome(log.open())
         outcome(store.open())
         outcome(log.close())

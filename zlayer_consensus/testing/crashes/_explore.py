@@ -103,7 +103,8 @@ class _Recorder:
         self.moments.append(_Moment(self._files.crash(process_only=True), self.expected, self.what + when))
 
     def taken(self) -> list[_Moment]:
-        moments, self.moments = self.moments, []
+        moments = self.moments
+        self.moments = []
         return moments
 
     def _before(self, operation: str, path: str) -> None:

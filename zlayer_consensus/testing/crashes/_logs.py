@@ -123,9 +123,11 @@ class LogContent:
             return replace(self, purged=max(self.purged, step, key=_index))
         if isinstance(step, Identity):
             return replace(self, cluster_id=step.cluster_id, origin=step.origin)
-        entries, content = self.entries, self
+        entries = self.entries
+        content = self
         if step.reset is not None:
-            entries, content = {}, replace(content, start=step.reset, purged=step.reset)
+            entries = {}
+            content = replace(content, start=step.reset, purged=step.reset)
         if step.truncate_after is not None:
             entries = {index: entry for index, entry in entries.items() if index <= step.truncate_after}
         if step.entries:
@@ -190,7 +192,8 @@ class LogSubject(CrashSubject):
 
         :raises AssertionError: if the recovered state does not match them.
         """
-        first, last = start.purged.index + 1, start.last.index
+        first = start.purged.index + 1
+        last = start.last.index
         entries = outcome(log.read(first, last, 1 << 62)) if last >= first else []
         if [entry.index for entry in entries] != list(range(first, last + 1)):
             raise AssertionError(f"entries {first} to {last} were to be read, and {len(entries)} came")

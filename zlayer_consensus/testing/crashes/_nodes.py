@@ -93,7 +93,8 @@ class NodeSubject(CrashSubject):
         return self._start(files)[2]
 
     def _start(self, files: SimulatedFileSystem) -> tuple[ILogStore, IStateMachineStore, NodeContent]:
-        log, store = self._make_log(files, GatedExecutor()), self._make_machine(files, GatedExecutor())
+        log = self._make_log(files, GatedExecutor())
+        store = self._make_machine(files, GatedExecutor())
         start = outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
         held = self._logs.read(log, start)
         snapshot = read_newest(store)
@@ -233,13 +234,15 @@ def node_workload(make_log: MakeLog, make_machine: MakeMachineStore, script: Nod
         node = NodeContent(LogContent(), None, {0: _NOTHING})
         yield [node]
         executor = GatedExecutor()
-        log, store = make_log(files, executor), make_machine(files, executor)
+        log = make_log(files, executor)
+        store = make_machine(files, executor)
         outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
         for step in script.flush().node_steps:
             if step == "reopen":
                 outcome(log.close())
                 outcome(store.close())
-                log, store = make_log(files, executor), make_machine(files, executor)
+                log = make_log(files, executor)
+                store = make_machine(files, executor)
                 outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
             elif isinstance(step, Taken):
                 made = _snapshot(node, step.index)

@@ -113,7 +113,8 @@ class Script:
 
     def together(self, *builds: Callable[[Script], object]) -> Self:
         """Let the writes of several steps overlap."""
-        before, self.steps = self.steps, []
+        before = self.steps
+        self.steps = []
         for build in builds:
             build(self)
         writes = tuple(step for step in self.steps if isinstance(step, LogWrite))

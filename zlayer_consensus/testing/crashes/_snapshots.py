@@ -162,7 +162,8 @@ def receive(
 
 def _source(made: SnapshotContent) -> tuple[Manifest, list[bytes]]:
     """Return the manifest and the parts of a snapshot, as a leader sends them."""
-    files, nothing = SimulatedFileSystem(), FunctionStateMachine({}, lambda state, command: None)
+    files = SimulatedFileSystem()
+    nothing = FunctionStateMachine({}, lambda state, command: None)
     store = FileStateMachine("/leader", nothing, file_system=files, executor=InlineExecutor(), part_bytes=_PART)
     outcome(store.open())
     write(store, made)

@@ -224,7 +224,8 @@ def _follow_witness(operations: Sequence[Operation], model: Model, initial: Any)
             return None
     placed.sort(key=lambda entry: entry[:3])
     order: list[Operation] = []
-    state, latest_call = initial, -math.inf
+    state = initial
+    latest_call = -math.inf
     for _, _, _, each in placed:
         following = model.step(state, each)
         if following is None:

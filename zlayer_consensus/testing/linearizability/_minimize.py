@@ -57,7 +57,8 @@ def minimize(
     """
     work = _Minimizer(model, max_steps, max_states)
     rest: list[Operation] = list(operations)
-    start, state = None, model.initial
+    start = None
+    state = model.initial
     beginning = _until(rest, blocked_at, model)
     if work.fails(beginning, state):
         rest = beginning
@@ -142,7 +143,8 @@ class _Minimizer:
             while at < len(kept) and self._steps > 0:
                 fewer = closure.largest(kept[:at] + kept[at + size :])
                 if fewer and self.fails([operations[i] for i in fewer], state):
-                    kept, smaller = fewer, True
+                    kept = fewer
+                    smaller = True
                 else:
                     at += size
             if not smaller or size > 1:

@@ -22,7 +22,8 @@ class CasRegister(Model):
 
     def step(self, state: Any, operation: Operation) -> Hashable | None:
         """See :meth:`Model.step`."""
-        function, argument = operation.function, operation.argument
+        function = operation.function
+        argument = operation.argument
         if function == "read":
             return state if operation.unknown or state[0] == operation.result else None
         if function == "write":
@@ -58,7 +59,8 @@ class CasRegister(Model):
 
     def describe(self, operation: Operation) -> str:
         """See :meth:`Model.describe`."""
-        function, argument = operation.function, operation.argument
+        function = operation.function
+        argument = operation.argument
         if function == "read":
             return f"read → {operation.result!r}"
         if function == "write":

@@ -183,7 +183,8 @@ class Search:
         part, after, before, whose, returns, twins, transitions, left = prepared
         stack: list[tuple[int, int]] = []
         taken = 0
-        steps, max_steps = self.steps, self.max_steps
+        steps = self.steps
+        max_steps = self.max_steps
         node = after[0]
         while True:
             back = returns[node]
@@ -211,7 +212,8 @@ class Search:
                             self.steps = steps
                             raise BudgetExhausted
                         stack.append((node, state))
-                        state, taken = following, with_it
+                        state = following
+                        taken = with_it
                         after[before[node]] = after[node]
                         before[after[node]] = before[node]
                         if back > 0:

@@ -149,7 +149,8 @@ def _bar(
     kind: str,
     point: tuple[int, float] | None,
 ) -> str:
-    left, right = _x(scale.call(operation)), _x(scale.back(operation))
+    left = _x(scale.call(operation))
+    right = _x(scale.back(operation))
     top = _TOP + row * _ROW
     what = counterexample.model.describe(operation)
     if counterexample.reason:

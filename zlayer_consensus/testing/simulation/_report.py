@@ -80,7 +80,8 @@ class Report:
         The number of runs may be small, since it depends on the machine if the time is limited. Two standard
         deviations above the expected number are therefore still accepted.
         """
-        vacuous, expected = len(self.vacuous), VACUOUS_SHARE * self.runs
+        vacuous = len(self.vacuous)
+        expected = VACUOUS_SHARE * self.runs
         return vacuous > expected + 2 * sqrt(expected * (1 - VACUOUS_SHARE)) or 0 < vacuous == self.runs
 
     def groups(self) -> list[list[Outcome]]:

@@ -87,7 +87,9 @@ class Trials:
 
     def _false_alarms(self, leader: Host) -> None:
         """Check that a leader stays although its connections are reset, and a minority finds its port closed."""
-        random, config, before = self._random, self._config, self._leader()
+        random = self._random
+        config = self._config
+        before = self._leader()
         # A reset may cost a heartbeat. With fewer than three in an election timeout, that may justify an election.
         tolerates_reset = 3 * config.heartbeat_interval <= config.election_timeout_min
         if not tolerates_reset and not config.enable_prevote:
@@ -110,7 +112,9 @@ class Trials:
 
     def _true_alarm(self, leader: Host) -> None:
         """Check that a leader is replaced: at once if its process is killed, and in time if its machine goes silent."""
-        random, timeline, unit = self._random, self._timeline, self._config.election_timeout_min
+        random = self._random
+        timeline = self._timeline
+        unit = self._config.election_timeout_min
         if random.random() < 0.7:  # the last entry reaches only some of the followers
             for host in self._members:
                 if host is not leader and random.random() < 0.5:
@@ -128,7 +132,8 @@ class Trials:
             leader.kill()
             self._network.restore()
         if not silent and self._config.enable_prevote:
-            began, limit = timeline.now, _FAST_FAILOVER * unit
+            began = timeline.now
+            limit = _FAST_FAILOVER * unit
             if not timeline.run(began + limit, lambda: self._leader() is not None, limit / 100):
                 raise self._violated(f"no leader was elected within {limit:.3f} s after node {leader.node_id} died")
             self._context.count("trial: fast failover")
@@ -141,11 +146,13 @@ class Trials:
 
         No request may time out, because a transfer times out on silence, not on size.
         """
-        config, unit = self._config, self._config.election_timeout_min
+        config = self._config
+        unit = self._config.election_timeout_min
         # Progress is reported ten times a second at most, and has to wait for its turn on the link.
         if not self._context.knobs.streams or config.bulk_timeout < 0.15 + 0.3 * unit:
             return
-        leader, link = self._make_healthy(), self._network.default
+        leader = self._make_healthy()
+        link = self._network.default
         before = self._leader(), self._unanswered(leader)
         link.bandwidth = max(_WRITE_BYTES / (4 * unit), 4 * _HEARTBEAT_BYTES / config.heartbeat_interval)
         self._limit += 10 * _WRITE_BYTES / link.bandwidth
@@ -237,8 +244,10 @@ class Trials:
         :param forward: whether the entries may be proposed at any member.
         :raises Violation: ``liveness``, if there is none within the time limit.
         """
-        timeline, timeout = self._timeline, self._config.election_timeout_max
-        end, problem = timeline.now + self._limit, "there is no leader"
+        timeline = self._timeline
+        timeout = self._config.election_timeout_max
+        end = timeline.now + self._limit
+        problem = "there is no leader"
         while timeline.now < end:
             if (leader := self._leader()) is not None:
                 host = leader[0]
@@ -254,7 +263,8 @@ class Trials:
 
     def _commit(self, writer: Host, leader: tuple[Host, int]) -> str:
         """Commit a large entry under this leader; return why that has failed, or an empty string."""
-        timeline, outcome = self._timeline, self._write(writer)
+        timeline = self._timeline
+        outcome = self._write(writer)
         every = self._config.election_timeout_min / 10
         timeline.run(timeline.now + self._limit, lambda: bool(outcome) or self._leader() != leader, every)
         error = outcome[0].value if outcome and isinstance(outcome[0], Failure) else None
@@ -293,7 +303,8 @@ class Trials:
 
     def _make_healthy(self) -> Host:
         """Make links and disks fast, and replace all connections, since some may be dead; return the leader."""
-        fast, disk_latency = _HEALTHY_DELAY * self._config.election_timeout_min, self._context.knobs.disk_latency
+        fast = _HEALTHY_DELAY * self._config.election_timeout_min
+        disk_latency = self._context.knobs.disk_latency
         self._network.default.delay = (0.0, fast)
         for host in self._members:
             host.slowdown = min(1.0, fast / disk_latency) if disk_latency else 1.0

@@ -164,7 +164,8 @@ class Call:
         self._input_closed = is_last
         self._check_input()
         if self._receiver is not None and (is_last or self._message_end()):
-            receiver, self._receiver = self._receiver, None
+            receiver = self._receiver
+            self._receiver = None
             if not receiver.called:  # else it was cancelled
                 receiver.callback(None)
 
@@ -175,7 +176,8 @@ class Call:
 
     def _check_input(self) -> None:
         """Check the first message as far as it has arrived. Let the client send more only if it is incomplete."""
-        length, limit = int.from_bytes(self._input[1:_PREFIX_BYTES]), self._route.body_limit
+        length = int.from_bytes(self._input[1:_PREFIX_BYTES])
+        limit = self._route.body_limit
         if self._input and self._input[0]:
             self.finish(Code.UNIMPLEMENTED, "grpc: compressed messages are not supported")
         elif length > limit and len(self._input) >= _PREFIX_BYTES:
@@ -221,7 +223,8 @@ class Call:
                 self._send_some()
         finally:
             _cancel(timer)
-            self._output, self._unsent = _NOTHING, 0
+            self._output = _NOTHING
+            self._unsent = 0
             self._account()
         if self.endless:
             await self._wait_for_room()

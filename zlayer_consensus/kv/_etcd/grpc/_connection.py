@@ -173,7 +173,8 @@ class Http2Connection(protocol.Protocol):
 
     def resumeProducing(self) -> None:
         """Let senders go on."""
-        self._blocked, self._unsent = False, 0
+        self._blocked = False
+        self._unsent = 0
         self._account()
         self._wake_senders()
 

@@ -22,7 +22,8 @@ from ._streams import KeepAliveStream, WatchStream
 
 _MAX_TIMEOUT: Final = 600.0
 _RAISE_ALARM: Final = 1
-_SERVING, _NOT_SERVING = 1, 2
+_SERVING = 1
+_NOT_SERVING = 2
 _STATUS: Final = "maintenance/status"
 _PUBLIC_PROBE: Final = "cluster/member/list"
 _UNIMPLEMENTED: Final = {
@@ -137,7 +138,8 @@ class Services:
     async def _range(self, call: Call) -> bytes | None:
         """Serve ``Range``. A message starts with its length, so a large range is read twice: first only to measure."""
         message = decode(requests.RangeRequest, await call.request())
-        request, stale = message.translate(), message.serializable
+        request = message.translate()
+        stale = message.serializable
         if stale:
             await self._store.catch_up(_timeout(call))
         header = self._responder.header(stale=True)  # before the read, so that the term is not newer than the data

@@ -50,7 +50,8 @@ def message_class(root: type) -> type[Message]:
             if kind in _SCALARS or issubclass(kind, IntEnum):
                 field.type = _SCALARS.get(kind, field.TYPE_INT32)
             else:
-                field.type, field.type_name = field.TYPE_MESSAGE, f".{kind.__name__}"
+                field.type = field.TYPE_MESSAGE
+                field.type_name = f".{kind.__name__}"
                 if kind not in messages:
                     messages.append(kind)
     pool = DescriptorPool()
@@ -77,7 +78,8 @@ def decode(kind: type[_Request], data: bytes) -> _Request:
 
 
 def _request(kind: type[_Request], message: Message, budget: Iterator[int]) -> _Request:
-    declared, values = fields_of(kind), {}
+    declared = fields_of(kind)
+    values = {}
     for descriptor, value in message.ListFields():
         field = declared[descriptor.index]
         values[field.name] = _items(field, value, budget) if field.is_repeated else _value(field, value, budget)

@@ -67,7 +67,8 @@ class GrpcServer:
         self._connections: dict[Http2Connection, None] = {}
         self._sent_away: dict[Http2Connection, None] = {}
         self._timer: IDelayedCall | None = None
-        site.http2, site.drain = self._connect, self._drain
+        site.http2 = self._connect
+        site.drain = self._drain
 
     def _connect(self, link: Connection) -> Http2Connection | str:
         if reason := _STOPPING if self._site.stopping else self._host.not_ready():
@@ -90,7 +91,8 @@ class GrpcServer:
 
     def _open_call(self, connection: Http2Connection, stream_id: int, headers: dict[bytes, list[bytes]]) -> None:
         # Weakly, because a cancelled call stays in a cycle until the next collection of garbage.
-        path, transport = headers[b":path"][0], proxy(connection.transport)
+        path = headers[b":path"][0]
+        transport = proxy(connection.transport)
         method = self._methods.get(path)
         if method is None:
             service, _, name = path.decode("latin-1").lstrip("/").partition("/")

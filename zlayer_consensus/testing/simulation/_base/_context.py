@@ -71,7 +71,8 @@ class Context:
     def check(self) -> None:
         """Raise the exception that was reported, if there is one."""
         if self._error is not None:
-            error, self._error = self._error, None
+            error = self._error
+            self._error = None
             raise error
 
     # Time

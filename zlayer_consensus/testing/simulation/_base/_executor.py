@@ -65,7 +65,8 @@ class SimulatedExecutor:
 
     def break_off(self) -> None:
         """Run the current call now, as far as the file system allows, because the process is about to die."""
-        undone, self._undone = self._undone, None
+        undone = self._undone
+        self._undone = None
         if undone is not None:
             _outcome(*undone)
 

@@ -36,7 +36,8 @@ class Timer:
         # The timers of a dead process are dropped, but its coroutines may still cancel them when they are collected.
         if self._clock is None or not self._clock.dead:
             self._check()
-        self._state, self._call = "cancelled", None
+        self._state = "cancelled"
+        self._call = None
 
     def getTime(self) -> float:
         """Return when the call is due, by the clock that it was set on."""
@@ -127,19 +128,23 @@ class Timeline:
         return until is not None and until()
 
     def _fire(self, timer: Timer) -> None:
-        call, clock = timer._call, timer._clock
+        call = timer._call
+        clock = timer._clock
         assert call is not None
         if clock is None:
-            timer._state, timer._call = "called", None
+            timer._state = "called"
+            timer._call = None
             self.events += 1
             call()
         elif clock.dead:
-            timer._state, timer._call = "cancelled", None
+            timer._state = "cancelled"
+            timer._call = None
         elif clock.timers_from > self.now:
             timer._due = clock.timers_from
             self.push(timer._due, timer)
         else:
-            timer._state, timer._call = "called", None
+            timer._state = "called"
+            timer._call = None
             clock.enter(call)
 
 
@@ -209,7 +214,9 @@ class ProcessClock:
             if left > 0 and timer._due != self.timers_from:
                 timer._due = now + left * self.rate / rate
                 timeline.push(timer._due, timer)
-        self._start, self._birth, self.rate = self.seconds(), now, rate
+        self._start = self.seconds()
+        self._birth = now
+        self.rate = rate
 
     def leap(self, seconds: float) -> None:
         """Jump forward by ``seconds``, as after a suspend. Timers within that period become due now."""
@@ -232,7 +239,8 @@ class ProcessClock:
         if self.paused_until > timeline.now:
             timeline.later(self.paused_until - timeline.now + self._jitter(), self.enter, call, *args)
             return
-        before, timeline.current = timeline.current, self
+        before = timeline.current
+        timeline.current = self
         timeline.events += 1
         try:
             call(*args)

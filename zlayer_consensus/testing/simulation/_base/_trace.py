@@ -172,5 +172,6 @@ def _fields(value: Any) -> str:
 def _span(entries: tuple[Entry, ...]) -> str:
     if not entries:
         return "none"
-    first, last = entries[0].index, entries[-1].index
+    first = entries[0].index
+    last = entries[-1].index
     return brief(entries[0].id) if first == last else f"{first}..{brief(entries[-1].id)}"

@@ -139,7 +139,8 @@ class Checker:
 
     def died(self, node_id: int) -> None:
         """Record that a process has ended, possibly in the middle of a step."""
-        observed, mirror = self._observed.get(node_id), self.mirrors.get(node_id)
+        observed = self._observed.get(node_id)
+        mirror = self.mirrors.get(node_id)
         if observed is not None and mirror is not None and observed.purging is not None:
             # It was purging entries that it committed in this very step. They will be gone when it starts again.
             latest = mirror.latest
@@ -163,7 +164,8 @@ class Checker:
         if write.truncate_after is not None and write.truncate_after < self._own_commit(node_id):
             raise self.violated("commit is final", f"node {node_id} truncates after {write.truncate_after}")
         if write.hard_state is not None:
-            old, new = latest.state, write.hard_state
+            old = latest.state
+            new = write.hard_state
             if new.term < old.term or (new.term == old.term and old.voted_for not in (0, new.voted_for)):
                 raise self.violated("term and vote", f"node {node_id} goes from {old} to {new}")
         mirror.written(write)
@@ -180,7 +182,8 @@ class Checker:
 
     def _match(self, node_id: int, entry: Entry, before: int | None) -> None:
         """Log Matching: entries with equal index and term are equal, and so are their predecessors."""
-        key, value = (entry.index, entry.term), (mark(entry)[1], before)
+        key = (entry.index, entry.term)
+        value = (mark(entry)[1], before)
         known = self._known.setdefault(key, value)
         if known[0] != value[0] or (None not in (known[1], before) and known[1] != before):
             raise self.violated("log matching", f"node {node_id} has another entry {entry.id}: {value}, not {known}")
@@ -280,7 +283,8 @@ class Checker:
         state = self.mirrors[voter].durable.state
         if state.term <= term and (state.term, state.voted_for) != (term, candidate):
             raise self.violated("persist before send", f"node {voter} votes for {candidate} in {term} with {state}")
-        last, mine = self._campaigns.get((term, candidate)), self.mirrors[voter].latest
+        last = self._campaigns.get((term, candidate))
+        mine = self.mirrors[voter].latest
         ends = LogId(mine.term_at(mine.last) or 0, mine.last)
         # Entries of this term came from the candidate itself, if it has been elected meanwhile.
         if last is not None and state.term == term > ends.term and ends > last:
@@ -337,7 +341,10 @@ class Checker:
         observed = self._observed[node_id]
         if internals.diverged:
             raise self.violated("digests", f"node {node_id} says that the members' states differ, and they do not")
-        term, commit, applied, role = core.term, core.commit_index, internals.applied, core.role
+        term = core.term
+        commit = core.commit_index
+        applied = internals.applied
+        role = core.role
         if term < observed.term or commit < observed.commit or applied < observed.applied:
             before = (observed.term, observed.commit, observed.applied)
             raise self.violated("monotonicity", f"node {node_id} fell from {before} to {(term, commit, applied)}")
@@ -367,7 +374,10 @@ class Checker:
                 raise self.violated("purge", text)
             self.mirrors[node_id].purged(observed.purging)
             observed.purging = None
-        observed.term, observed.commit, observed.applied, observed.role = term, commit, applied, role
+        observed.term = term
+        observed.commit = commit
+        observed.applied = applied
+        observed.role = role
         self._order(node_id, core, applied, internals.installing)
         if transfer := internals.transfer():
             self._transfer(node_id, observed, core, *transfer)
@@ -387,7 +397,8 @@ class Checker:
         """Check that purged <= snapshot <= applied <= commit <= last, and that no snapshot was lost."""
         snapshot = core.snapshot
         taken = snapshot.last.index if snapshot is not None else 0
-        hint, last = self.mirrors[node_id].latest.state.commit, core.last.index
+        hint = self.mirrors[node_id].latest.state.commit
+        last = core.last.index
         former = self._taken.get(node_id, 0)
         ordered = core.purged.index <= taken <= core.commit_index <= last and applied <= core.commit_index
         # While the node installs a snapshot, the state machine is still behind it.
@@ -404,12 +415,14 @@ class Checker:
     def _configuration(self, node_id: int, observed: _Observed, core: RaftCore) -> None:
         """Check that the newest configuration in the log is in effect, and that a snapshot has that of its index."""
         if observed.configured is not None:
-            configured, observed.configured = observed.configured, None
+            configured = observed.configured
+            observed.configured = None
             wrong = self._change(configured, self.mirrors[node_id].latest.configs, core) if configured.term else ""
             self._require("membership change", wrong, f"node {node_id} appends configuration {configured}")
         newest = self.mirrors[node_id].latest.configs[-1:]
         if core.membership is not observed.membership or newest != observed.newest:
-            observed.membership, observed.newest = core.membership, newest
+            observed.membership = core.membership
+            observed.newest = newest
             if newest and core.membership != self.configs[newest[0]]:
                 text = f"node {node_id} uses {core.membership}, and {newest[0]} is {self.configs[newest[0]]}"
                 raise self.violated("configuration in effect", text)
@@ -429,7 +442,8 @@ class Checker:
         before = [position for position in positions if position.index < configured.index]
         if not before:
             return ""
-        old, new = self.configs[before[-1]], self.configs[configured]
+        old = self.configs[before[-1]]
+        new = self.configs[configured]
         ahead = [i for i in new.members if i != core.node_id and self._reported.get(i, FIRST_LEVELS) < new.levels]
         if new.levels != old.levels and ahead:
             return f"the versions go from {old.levels} to {new.levels}, which nodes {ahead} have never reported"
@@ -446,7 +460,8 @@ class Checker:
         :param seen: the previous commit index of the node.
         :param memberships: the configurations that the node may have used to count the quorum.
         """
-        latest, committed = self.mirrors[node_id].latest, self.committed
+        latest = self.mirrors[node_id].latest
+        committed = self.committed
         for index in range(max(seen, latest.base.index) + 1, commit + 1):
             found = latest.mark_at(index)
             if found is None:
@@ -469,7 +484,8 @@ class Checker:
             self._committed_in.append(term)
             position = LogId(found[0], index)
             if position in self.configs:
-                former, levels = self.levels(), self.configs[position].levels
+                former = self.levels()
+                levels = self.configs[position].levels
                 if levels.toolkit < former.toolkit or levels.application < former.application:
                     text = f"node {node_id} commits {position} with {levels}, and the cluster works at {former}"
                     raise self.violated("versions", text)

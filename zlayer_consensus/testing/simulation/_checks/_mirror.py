@@ -52,7 +52,9 @@ class Copy:
     def change(self, write: LogWrite, entries: int | None = None) -> None:
         """Apply a write or, if ``entries`` is given, only the part up to that many entries."""
         if write.reset is not None:
-            self.base, self.marks, self.configs = write.reset, [], []
+            self.base = write.reset
+            self.marks = []
+            self.configs = []
         if write.truncate_after is not None:
             del self.marks[max(0, write.truncate_after - self.base.index) :]
             while self.configs and self.configs[-1].index > write.truncate_after:

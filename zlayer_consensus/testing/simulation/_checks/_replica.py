@@ -72,7 +72,8 @@ class Replica:
 
     def _apply(self, command: Any, context: ApplyContext) -> Any:
         if self.will_raise:
-            self.will_raise, self._has_raised = False, True
+            self.will_raise = False
+            self._has_raised = True
             raise ApplyBroken("the application has a fault at this member")
         raw = self._ledger.understood(self._source, command, context.index)
         try:
@@ -98,7 +99,8 @@ class Replica:
         if self._has_raised:
             text = f"{self._source.name} applies {context.index}, although its application has failed before"
             raise self._checker.violated("stop", text)
-        previous, self.index = self.index, context.index
+        previous = self.index
+        self.index = context.index
         self._changed(context.index, False)
         self._ledger.applied(self._source, self.machine, previous, raw, context, result)
 
@@ -113,7 +115,8 @@ class Replica:
         if not isinstance(change, SnapshotRestored):
             return
         index = change.index
-        self.index, self._has_raised = self._ledger.last_change(index), False
+        self.index = self._ledger.last_change(index)
+        self._has_raised = False
         self._changed(index, True)
         if self.index:
             self._source = self._source._replace(name=f"node {self._source.node_id} (restored from a snapshot)")

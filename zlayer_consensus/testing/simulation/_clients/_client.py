@@ -85,7 +85,8 @@ class Task:
         :param forward: whether the node may forward the request; None for its default.
         :param style: a number in [0, 1) that decides between equivalent calls.
         """
-        action, node = self.action, process.node
+        action = self.action
+        node = process.node
         if isinstance(action, Propose):
             try:
                 command = process.own_command(action.request)
@@ -237,7 +238,8 @@ class Client:
         task = Task(self, action, action.name, self.random.choice((1, 2, 4)))
         if isinstance(action, Read):
             if self.focus is not None and self.focus.stale:
-                task.stale, task.name = True, "stale read"
+                task.stale = True
+                task.name = "stale read"
             return task
         task.raw = self._encode(action.request)
         if self.uses_session:
@@ -270,7 +272,8 @@ class Client:
             other = self._next()
             if other is None or not other.effect or other.raw == old.raw:
                 return
-            other.name, other.tries = "misuse", 1
+            other.name = "misuse"
+            other.tries = 1
             other.session, other.sequence = old.session, old.sequence
             self.in_flight[other] = None
             self._tracker.begin(other, misuse=True)
@@ -301,7 +304,8 @@ class Client:
         self._send(tasks, host.process)
 
     def _send(self, tasks: list[Task], process: Process) -> None:
-        random, usual = self.random, self._context.config.effective_proposal_timeout
+        random = self.random
+        usual = self._context.config.effective_proposal_timeout
         attempt = Attempt(tasks, process)
         forward = self.forward if random.random() < 0.9 else None
         timeout = None if self.timeout is None else self.timeout * usual
@@ -384,4 +388,5 @@ class Client:
 
     def registered(self, session: int) -> None:
         """Switch to a newly registered session."""
-        self.session, self.sequence = session, 0
+        self.session = session
+        self.sequence = 0

@@ -82,6 +82,7 @@ class RunHistory:
                 self._history.unknown(handle, place(task.raw))
         self._open.clear()
         verdict = check(self._history, self.model, budget=_BUDGET, max_states=_BUDGET)
-        self.verdict, self.operations = verdict.outcome.value, verdict.operations
+        self.verdict = verdict.outcome.value
+        self.operations = verdict.operations
         self.counterexample = verdict.counterexample
         return verdict.text() if verdict.outcome is Outcome.NOT_LINEARIZABLE else ""

@@ -58,7 +58,8 @@ class ApplicationFaults:
 
     def hanging_timer(self, random: Random) -> None:
         """Let the next timer of a class hang beyond ``method_timeout``, and until its method is due again."""
-        context, limit = self._context, self._context.config.method_timeout
+        context = self._context
+        limit = self._context.config.method_timeout
         unit = context.config.election_timeout_min
 
         def hang(node_id: int) -> None:
@@ -82,7 +83,8 @@ class ApplicationFaults:
     def idle(self, random: Random) -> None:
         """Pause the clients. Sometimes the leader's cluster time skips hours or years, to simulate a long one."""
         context = self._context
-        seconds, skipped = context.config.election_timeout_min * random.uniform(1, 4), random.choice((0, 0, 1e4, 1e8))
+        seconds = context.config.election_timeout_min * random.uniform(1, 4)
+        skipped = random.choice((0, 0, 1e4, 1e8))
         context.count("idle period")
         context.trace("idle", f"for {seconds:.3f} s, and {skipped:g} s more")
         self._workload.idle_until = context.timeline.now + seconds
@@ -105,7 +107,8 @@ class ApplicationFaults:
 
     def _deploy(self, random: Random, releases: list[int]) -> None:
         """Deploy the first of some versions, and then the others."""
-        self._releases, self._former = releases, self._context.release
+        self._releases = releases
+        self._former = self._context.release
         if self._scenario.versions[releases[0]].is_broken:
             self._context.broken.add(releases[0])
         else:
@@ -149,7 +152,8 @@ class ApplicationFaults:
         self._context.trace("release", f"node {host.node_id}: {what}, to release {release + 1}")
 
         def install(_orderly: bool) -> None:
-            host.release, host.holds_back = release, holds_back
+            host.release = release
+            host.holds_back = holds_back
             host.restart(self._context.span(random))
 
         if random.random() < 0.7:

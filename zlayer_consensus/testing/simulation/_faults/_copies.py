@@ -82,7 +82,8 @@ class CopyFaults:
 
         :param of_its_run: whether they must have recorded its current run id durably, too.
         """
-        quorums, process = self._quorums, host.process
+        quorums = self._quorums
+        process = host.process
         if (
             process is None
             or not process.ready
@@ -91,7 +92,8 @@ class CopyFaults:
             or quorums.changes_under_way()
         ):
             return False
-        incarnation, run_id = process.log_store.identity.incarnation, process.log_store.run_id
+        incarnation = process.log_store.identity.incarnation
+        run_id = process.log_store.run_id
         members = {node_id for config in quorums.possible() for node_id in config.members} - {host.node_id}
         disks = [self._cluster.hosts[node_id].files.crash("none") for node_id in members]
         if not all(disk.exists(LOG) for disk in disks):

@@ -240,7 +240,8 @@ class DiskFaults:
         if host.own_disk is None or host.gone:
             return
         host.kill()
-        host.files, host.own_disk = host.own_disk, None
+        host.files = host.own_disk
+        host.own_disk = None
         self._quorums.found(host.node_id)
         self._context.count("old disk back")
         self._context.trace("old disk", f"node {host.node_id}")

@@ -36,7 +36,8 @@ class ForwardingFaults:
         leader, followers = self._choose(random)
         if leader is None or len(followers) < 2:
             return
-        context, think_time = self._context, self._context.knobs.think_time
+        context = self._context
+        think_time = self._context.knobs.think_time
         follower, successor = followers[:2]
         pair = follower.address, leader.address
         context.harm("late refusal")
@@ -56,7 +57,9 @@ class ForwardingFaults:
         leader, followers = self._choose(random)
         if leader is None or not followers:
             return
-        context, network, knobs = self._context, self._network, self._context.knobs
+        context = self._context
+        network = self._network
+        knobs = self._context.knobs
         follower = followers[0]
         pair = follower.address, leader.address
         network.link(*pair).duplicate = 1.0

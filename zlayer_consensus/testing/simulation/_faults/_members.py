@@ -120,7 +120,8 @@ class MemberFaults:
         """Make a new machine or a learner a voter."""
         learners = sorted(self._quorums.committed().learners - set(self._quorums.lost))
         if learners and random.random() < 0.5:
-            node_id, address = random.choice(learners), None
+            node_id = random.choice(learners)
+            address = None
         else:
             host = self._newcomer(random)
             if host is None:
@@ -206,7 +207,8 @@ class MemberFaults:
 
     def move(self, random: Random) -> None:
         """Give the machine of a member a new address, and announce it to the cluster."""
-        quorums, members = self._quorums, self._quorums.committed().members
+        quorums = self._quorums
+        members = self._quorums.committed().members
         moved = self._cluster.hosts.get(quorums.moving)
         known = members.get(quorums.moving)
         if moved is not None and not moved.gone and known is not None and known.peer_address != moved.address:

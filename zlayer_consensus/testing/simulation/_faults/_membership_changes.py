@@ -69,7 +69,8 @@ class ChangeFaults:
 
     def configured(self, node_id: int) -> None:
         """Called when a node has appended a new configuration; interrupts the change if a fault is due."""
-        host, interruption = self._cluster.hosts.get(node_id), self._interruption
+        host = self._cluster.hosts.get(node_id)
+        interruption = self._interruption
         if interruption is None or host is None or host.process is None or self._context.is_converging:
             return
         core = host.process.internals.core
@@ -96,10 +97,12 @@ class ChangeFaults:
         """Start a transfer while the leader of a class evaluates a command, to a voter that it cannot reach."""
 
         def transfer(node_id: int) -> None:
-            leader, others = self._cluster.hosts[node_id], sorted(self._quorums.committed().voters - {node_id})
+            leader = self._cluster.hosts[node_id]
+            others = sorted(self._quorums.committed().voters - {node_id})
             if (process := leader.process) is None or not others:
                 return
-            target, seconds = self._cluster.hosts[random.choice(others)], self._context.config.election_timeout_max
+            target = self._cluster.hosts[random.choice(others)]
+            seconds = self._context.config.election_timeout_max
             self._context.harm("transfer during a command")
             self._context.trace("transfer during a command", f"from node {node_id} to node {target.node_id}")
             self._context.later(
@@ -116,7 +119,8 @@ class ChangeFaults:
         Either the leader is in the group, where it must neither commit nor serve reads. Or all members get the
         configuration, the leader dies, and the group must not elect another. The change is undone later.
         """
-        committed, context = self._quorums.committed(), self._context
+        committed = self._quorums.committed()
+        context = self._context
         known = sorted(committed.members)
         if len(known) < 2:
             return
@@ -156,7 +160,9 @@ class ChangeFaults:
         The other voter is still in the joint configuration, and has the shorter log. So only the leaving one can be
         elected (dissertation §4.2.2). The change is undone later.
         """
-        leaders, voters, context = self._cluster.leaders(), self._quorums.committed().voters, self._context
+        leaders = self._cluster.leaders()
+        voters = self._quorums.committed().voters
+        context = self._context
         if not leaders or leaders[0].node_id not in voters or len(voters) < 2:
             return
         staying = frozenset({random.choice(sorted(voters - {leaders[0].node_id}))})

@@ -46,7 +46,8 @@ class NetworkFaults:
         """Split the hosts into two groups of any size."""
         addresses = self._addresses(random)
         size = random.randint(1, max(1, len(addresses) - 1))
-        left, right = addresses[:size], addresses[size:]
+        left = addresses[:size]
+        right = addresses[size:]
         self._cut(random, "partition", [pair for a in left for b in right for pair in ((a, b), (b, a))])
 
     def isolate(self, random: Random) -> None:
@@ -71,7 +72,8 @@ class NetworkFaults:
         one = leaders[0].address
         others = [address for address in self._addresses(random) if address != one]
         company = max(0, len(others) // 2 - 1) if random.random() < 0.8 else 0
-        here, there = [one, *others[:company]], others[company:]
+        here = [one, *others[:company]]
+        there = others[company:]
         self._context.harm("deposed leader")
         self._context.trace("deposed leader", f"node {leaders[0].node_id}, with {company} others")
         pairs = self._network.partition(here, there)
@@ -96,7 +98,8 @@ class NetworkFaults:
         """Split the hosts into two groups that are connected through a single host."""
         addresses = self._addresses(random)
         middle = len(addresses) // 2
-        left, right = addresses[:middle], addresses[middle + 1 :]
+        left = addresses[:middle]
+        right = addresses[middle + 1 :]
         self._cut(random, "bridge", [pair for a in left for b in right for pair in ((a, b), (b, a))])
 
     def ring(self, random: Random) -> None:
@@ -151,7 +154,8 @@ class NetworkFaults:
 
     def reset_connections(self, random: Random) -> None:
         """Reset the connections of a running host several times. Followers then suspect a leader that is alive."""
-        pairs, span = self._some_links(random, "reset connections"), self._context.long_span(random)
+        pairs = self._some_links(random, "reset connections")
+        span = self._context.long_span(random)
         for _ in range(random.randint(1, 6)):
             at = span * random.random()
             for pair in pairs:  # not quite at once, so that the next reset may hit a follower's probe
@@ -182,7 +186,8 @@ class NetworkFaults:
 
     def wrong_mtu(self, random: Random) -> None:
         """Let some links lose large messages for a while. Heartbeats and votes still pass."""
-        span, max_bytes = 2 * self._context.long_span(random), random.choice((250, 500, 1400))
+        span = 2 * self._context.long_span(random)
+        max_bytes = random.choice((250, 500, 1400))
         for pair in self._some_links(random, "wrong MTU"):
             self._network.link(*pair).max_bytes = max_bytes
             self._context.later(span, self._network.reset_link, *pair)

@@ -130,7 +130,8 @@ class NonMemberFaults:
         return [process for process in processes if process is not None and process.ready and process.internals.core]
 
     def _envelope(self, process: Process, random: Random) -> Envelope:
-        mine, run_id = process.log_store.identity, RunId(1, random.randbytes(8))
+        mine = process.log_store.identity
+        run_id = RunId(1, random.randbytes(8))
         return Envelope(mine.cluster_id, _NON_MEMBER_ID, random.randbytes(16), mine.node_id, mine.incarnation, run_id)
 
     def _send(self, process: Process, envelope: Envelope, request: RpcRequest) -> None:

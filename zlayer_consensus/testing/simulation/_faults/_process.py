@@ -185,7 +185,8 @@ class ProcessFaults:
         """Suspend a machine. Its clock jumps by seconds, hours or years when it wakes up."""
         host = self._cluster.victim(random)
         if host is not None:
-            seconds, asleep = self._context.span(random), random.choice((10.0, 1e4, 1e8))
+            seconds = self._context.span(random)
+            asleep = random.choice((10.0, 1e4, 1e8))
             self._context.harm("suspended")
             self._context.trace(
                 "suspend", f"node {host.node_id} for {seconds:.3f} s, which its clock takes for {asleep:g} s more"

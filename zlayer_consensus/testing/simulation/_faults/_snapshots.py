@@ -152,7 +152,8 @@ class SnapshotFaults:
 
     def _leave_behind(self, random: Random, then: Callable[[Host], object]) -> None:
         """Call ``then`` with a follower, and cut it off until the leader has purged entries that it lacks."""
-        leaders, members = self._cluster.leaders(), self._quorums.committed().members
+        leaders = self._cluster.leaders()
+        members = self._quorums.committed().members
         hosts = [host for host in self._cluster.hosts.values() if host.node_id in members and host.own_disk is None]
         followers = [host for host in hosts if host.process is not None and host not in leaders]
         if not leaders or not followers or len(members) < 3:
@@ -171,7 +172,8 @@ class SnapshotFaults:
 
         :param then: called with the old and the new leader, once the new one is ahead. The cut ends with its result.
         """
-        leaders, voters = self._cluster.leaders(), self._quorums.committed().voters
+        leaders = self._cluster.leaders()
+        voters = self._quorums.committed().voters
         if not leaders or len(voters) < 3:
             return
         old = leaders[0].process

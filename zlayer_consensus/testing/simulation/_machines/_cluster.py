@@ -43,7 +43,8 @@ class SimulatedCluster:
         node_id = host.node_id + 1000
         successor = self.hosts[node_id] = self._make(node_id, founder=False)
         successor.configured_id = host.configured_id
-        successor.release, successor.holds_back = host.release, host.holds_back
+        successor.release = host.release
+        successor.holds_back = host.holds_back
         return successor
 
     @property

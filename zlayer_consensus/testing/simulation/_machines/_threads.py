@@ -157,7 +157,8 @@ class _Worker:
             done.errback()
         else:
             self._stepped()
-            self._hang, threads.hang = threads.hang, 0.0
+            self._hang = threads.hang
+            threads.hang = 0.0
             self._step_in(self._hang or self._duration(), steps, done)
 
     def stack(self) -> list[FrameSummary]:

@@ -56,7 +56,8 @@ class Traffic:
         self._triggers.clear()
 
     def _watch(self, kind: str, source: str, target: str, message: Any) -> None:
-        sender, receiver = node_at(source), node_at(target)
+        sender = node_at(source)
+        receiver = node_at(target)
         if kind == "reply" and self._hosts[receiver].process is None and self._network.addressee in self._hosts:
             receiver = self._network.addressee  # the caller may have found that node at this address
         self._recorder.message(kind, sender, receiver, message)

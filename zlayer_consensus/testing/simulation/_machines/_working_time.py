@@ -58,7 +58,8 @@ class WorkingTime:
         if core is None or (reply.term, leader) < self._leads:
             return
         if (reply.term, leader) != self._leads:
-            self._leads, self._rounds = (reply.term, leader), {}
+            self._leads = (reply.term, leader)
+            self._rounds = {}
         self._rounds[voter] = max(reply.round, self._rounds.get(voter, 0))
         nodes = {leader, *(each for each, latest in self._rounds.items() if latest >= reply.round)}
         if quorum(core.membership, nodes):
