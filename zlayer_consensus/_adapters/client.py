@@ -50,7 +50,8 @@ class PerProcess(Generic[_Calls]):
         Both clients share their connections and their cluster id, and closing one closes the other.
         """
         client = copy(self)
-        client._address, client._by_process = address, ByProcess()
+        client._address = address
+        client._by_process = ByProcess()
         client._parts()  # now, so that an invalid address is reported now
         return client
 

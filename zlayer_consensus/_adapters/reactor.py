@@ -51,8 +51,9 @@ class PrivateReactor(_Reactor):
         self._waker_descriptor = -1
         """The waker's own ``fileno`` fails once the thread has found the descriptor closed."""
         self._waker_identity: object = None
-        self._turn, self._woken_in_turn = 0, -1
-        """While they are equal, the thread is certain to run the calls from other threads before it sleeps."""
+        self._turn = 0
+        self._woken_in_turn = -1
+        """While this equals ``_turn``, the thread is certain to run the calls from other threads before it sleeps."""
         super().__init__()
         install_monotonic_clock(self)
         self._process_id = os.getpid()

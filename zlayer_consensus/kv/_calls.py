@@ -48,7 +48,8 @@ class KeyValueCalls:
         on_part: Callable[[bytes], Awaitable[object]],
     ) -> Deferred[bytes]:
         """Read a range of this node's state, and return the encoded result with the keys after the last part."""
-        request, service = decode_query(data), self._service
+        request = decode_query(data)
+        service = self._service
 
         def read(_caught_up: None) -> Deferred[bytes]:
             if isinstance(request, bytes):

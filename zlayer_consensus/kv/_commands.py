@@ -47,8 +47,16 @@ from ._plain import dumps, loads
 from ._validation import validate
 
 APPLICATION_NAME: Final = "kv"
-PUT, DELETE, RANGE, TXN, COMPACT, LEASE, HISTORY = 1, 2, 3, 4, 5, 6, 7
-"""The first item of a result, which names its kind."""
+
+# The first item of a result names its kind.
+PUT = 1
+DELETE = 2
+RANGE = 3
+TXN = 4
+COMPACT = 5
+LEASE = 6
+HISTORY = 7
+
 _KIND_OF_RESULT: Final = {
     Put: PUT,
     Range: RANGE,

@@ -155,7 +155,8 @@ class RangeRead:
             run = [(key if sort is None else field_of(sort, record), key) for key, record in pairs]
             held = self._sort_bytes
             if wanted <= MAX_RANGE_KEYS and runs:
-                run, held = runs.pop() + run, 0  # a short result needs only the best so far
+                run = runs.pop() + run  # a short result needs only the best so far
+                held = 0
             runs.append(sorted(run, key=itemgetter(0), reverse=descending)[:wanted])
             self._hold(held + _memory_of(runs[-1], by_value))
         entries = merge(*map(_emptying, runs), key=itemgetter(0), reverse=descending)

@@ -93,7 +93,9 @@ class _Index:
 
     def pop_all(self) -> list[Watcher]:
         """Remove all watches, and return them."""
-        filed, self._filed, self._lengths = self._filed, {}, Counter()
+        filed = self._filed
+        self._filed = {}
+        self._lengths = Counter()
         return [watcher for ranges in filed.values() for watchers in ranges.values() for watcher in watchers]
 
 
@@ -348,7 +350,8 @@ class Watcher:
             if start <= key and (end is None or key < end) and (request.deletes if after is None else request.puts):
                 if size >= _FRAGMENT_BYTES:
                     # Split a revision only if it is too large by itself.
-                    self._position, self._offset = position, 0 if complete else skip + offset
+                    self._position = position
+                    self._offset = 0 if complete else skip + offset
                     return position - 1, found[:complete] or found
                 found.append(change)
                 records = (after, before if request.prev_kv else None)

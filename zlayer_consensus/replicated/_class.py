@@ -88,7 +88,8 @@ class Replicated(Describable):
             return
         if name is not None and (rule := name_rule(name)):
             raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
-        cls._application_name, cls._decimal_context = name, decimal.getcontext().copy()
+        cls._application_name = name
+        cls._decimal_context = decimal.getcontext().copy()
         mark_constants(cls)
         annotated = annotations_of(cls)
         for attribute in (*vars(cls), *annotated) if not cls.__module__.startswith("zlayer_consensus.") else ():

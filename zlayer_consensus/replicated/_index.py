@@ -117,7 +117,8 @@ class DeclaredIndex(NamedTuple):
         high = prefix + END
         if start is not None:
             bound = _bound_of(columns[len(equal)], start)
-            low, high = prefix + bound, prefix + bytes([bound[0] + 1])  # up to the next kind
+            low = prefix + bound
+            high = prefix + bytes([bound[0] + 1])  # up to the next kind
         if stop is not None:
             bound = _bound_of(columns[len(equal)], stop)
             low = max(low, prefix + bound[:1])

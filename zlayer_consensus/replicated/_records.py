@@ -65,16 +65,22 @@ RecordChange: TypeAlias = tuple[bytes, bytes | None]
 
 HELD_MS: Final = NEVER_MS // 2
 """When a task is due that only an operator can run again. With ``NEVER_MS``, it would count as removed."""
-INVALID_RESULT, ATTEMPT_LOST, LEADER_CHANGED = "InvalidTaskResult", "AttemptLost", "LeaderChanged"
-"""The errors of a task that start with these names decide how it runs again."""
+
+# The errors of a task that start with these names decide how it runs again.
+INVALID_RESULT = "InvalidTaskResult"
+ATTEMPT_LOST = "AttemptLost"
+LEADER_CHANGED = "LeaderChanged"
+
 SUSPECTED: Final = f"{ATTEMPT_LOST}: once again,"
 """The start of the error of a task that has lost two or more attempts in a row."""
 
 _STORED_CALLS: Final = (TIMER, SCHEDULE, TASK, RETURNED)
 _HEAD: Final = Struct("<qQ?qIHH")
 _LENGTH: Final = Struct("<I")
-_FIRST_PAUSE_MS, _LAST_PAUSE_MS = 1000, 600_000
-"""The pause after a stored call has failed doubles from the first to the last."""
+_FIRST_PAUSE_MS = 1000
+"""The pause after the first failure of a stored call. It doubles with each further failure."""
+_LAST_PAUSE_MS = 600_000
+"""The longest such pause."""
 _MAX_DOUBLINGS: Final = 20
 
 
@@ -163,7 +169,9 @@ class Calls:
     def copy(self) -> Calls:
         """Return calls that can be changed independently."""
         made = Calls()
-        made.due, made.set, made.errors = self.due.copy(), self.set.copy(), self.errors.copy()
+        made.due = self.due.copy()
+        made.set = self.set.copy()
+        made.errors = self.errors.copy()
         return made
 
 

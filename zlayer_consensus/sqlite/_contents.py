@@ -30,14 +30,18 @@ _SYNC_BYTES: Final = 16 << 20
 """A copy need not be durable. But with gigabytes to write back at once, the kernel delays the log and ``apply``."""
 _SPARE_BYTES: Final = 32 << 20
 """The disk space that a copy leaves for the commands that are applied meanwhile."""
-_CHECK_CACHE_SHARE, _CHECK_CACHE_BYTES = 1 / 6, 256 << 20
-"""A check looks each row up in each index, in random order. So its cache has a share of the database, up to a limit."""
+_CHECK_CACHE_SHARE = 1 / 6
+"""A check looks each row up in each index, in random order. So its cache has this share of the database's size."""
+_CHECK_CACHE_BYTES = 256 << 20
+"""The limit for the size of that cache."""
 _HASH_SECONDS: Final = 0.01
 """How long rows are hashed at a time, and how long the pause after that lasts if commands need one."""
 _COLUMNS_PER_SELECT: Final = 1000
 """A table can have as many columns as a result, which then has no room for the rowid."""
-_WHOLE_BYTES, _TABLE_GROUPS = 16, 23
-"""With two bytes for the schema and for each group of tables, a digest has the 64 bytes that are allowed."""
+_WHOLE_BYTES = 16
+"""How many bytes at the start of a digest are a hash of the whole database."""
+_TABLE_GROUPS = 23
+"""With two more bytes for the schema and for each group of tables, a digest has the 64 bytes that are allowed."""
 _KEYWORDS: Final = frozenset(
     [
         "as",

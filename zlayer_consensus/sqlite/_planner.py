@@ -132,7 +132,8 @@ class Planner:
             return None
         with_labels, labels = _labelled(sql)
         try:
-            real, labelled = self._offered(sql), self._offered(with_labels)
+            real = self._offered(sql)
+            labelled = self._offered(with_labels)
         except (apsw.Error, UnicodeError):  # such as INDEXED BY, sqlite_sequence, or a literal that is not UTF-8
             return None
         # Labels only say which parameter is meant. SQLite simplifies "'text' IS NULL OR ...", and evaluates CAST.
@@ -163,7 +164,8 @@ def _labelled(sql: str) -> tuple[str, dict[object, tuple[int, str]]]:
             return match[0]
         is_numbered = name[0] == "?"
         position = int(name[1:] or count + 1) - 1 if is_numbered else positions.setdefault(name, count)
-        count, text = max(count, position + 1), f"{_LABEL}{len(labels)}"
+        count = max(count, position + 1)
+        text = f"{_LABEL}{len(labels)}"
         labels[text] = position, name
         return f" '{text}' "
 

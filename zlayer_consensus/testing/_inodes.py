@@ -88,7 +88,9 @@ class Content:
         """Stop sharing the bytes with a copy. Called before each change."""
         self._digest = []
         if self._shared:
-            self.cached, self.durable, self._shared = self.cached[:], self.durable[:], False
+            self.cached = self.cached[:]
+            self.durable = self.durable[:]
+            self._shared = False
 
     def _persist(self, sectors: Iterable[int], size: int) -> None:
         # If the new size is durable but a sector within it is not, that sector reads as zeros.
@@ -111,7 +113,9 @@ class Content:
 
     def copy(self) -> Content:
         other = Content.__new__(Content)
-        other.cached, other.durable, other.dirty = self.cached, self.durable, dict(self.dirty)
+        other.cached = self.cached
+        other.durable = self.durable
+        other.dirty = dict(self.dirty)
         other._shared = self._shared = True
         other._digest = self._digest
         return other

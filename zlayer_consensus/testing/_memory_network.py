@@ -595,7 +595,8 @@ class _Endpoint:
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, _progress: Progress | None
     ) -> Deferred[RpcReply]:
         """Send a request that arrives all at once."""
-        network, source = self._network, self.address
+        network = self._network
+        source = self.address
         done = _Call(network, self, address, timeout)
         link = network._settings(source, address)
         if link.hangs:

@@ -138,7 +138,8 @@ async def _while_catching_up(
         except (OutcomeUnknown, MembershipRefused):
             if not started + 0.9 * LONG_TIMEOUT <= clock.seconds() < end - 1:  # it has ended for another reason
                 raise
-            before, progress = progress, await _progress_of(client, wanted)
+            before = progress
+            progress = await _progress_of(client, wanted)
             if progress is None or (before and _steps(progress) == _steps(before)):
                 raise
             out.note(f"node {wanted} still catches up: {progress[0]}")

@@ -287,7 +287,9 @@ def _range_result_of(request: Range, response: CallResponse) -> RangeResult:
 
 def range_of(prefix: bytes | str, start: bytes | str = b"", end: bytes | str = b"") -> Range:
     """Return the keys that have a prefix, and are between two optional bounds."""
-    prefix, start, end = to_bytes(prefix), to_bytes(start), to_bytes(end)
+    prefix = to_bytes(prefix)
+    start = to_bytes(start)
+    end = to_bytes(end)
     if not all(isinstance(each, bytes) for each in (prefix, start, end)):
         raise TypeError("the key must be bytes or str")
     first = max(prefix, start, _FIRST_KEY)

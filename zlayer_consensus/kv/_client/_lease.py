@@ -183,7 +183,8 @@ class Lease:
             timeout = min(self.remaining, self._backend.timeout)
             return sent, await self._backend.execute(KeepAlive(self._id), timeout, silence) if timeout else None
 
-        silence, delays = min(_SILENCE * self.ttl, SILENCE_TIMEOUT), retry_delays()
+        silence = min(_SILENCE * self.ttl, SILENCE_TIMEOUT)
+        delays = retry_delays()
         pause = self._sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         while self.alive:
             await self._backend.pause(max(0.0, pause))
@@ -191,13 +192,16 @@ class Lease:
                 slots = self._backend.waiter_slots
                 sent, result = await (slots.run(keep_alive, math.inf) if self._is_waiting() else keep_alive())
             except ConsensusError as error:
-                self._problem, pause = f" ({error})", next(delays)
+                self._problem = f" ({error})"
+                pause = next(delays)
                 continue
             if result is None:
                 break
             if not result.granted_ttl:
                 self.abandon("it was revoked, or has run out")
             elif self.alive:  # a late response revives nothing
-                self._sent, self._problem, delays = sent, "", retry_delays()
+                self._sent = sent
+                self._problem = ""
+                delays = retry_delays()
                 pause = sent + _RENEW_AFTER * self.ttl - self._clock.seconds()
         self._check_time()

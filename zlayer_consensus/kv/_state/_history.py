@@ -109,7 +109,8 @@ class History:
 
         A watch can still start at that revision, but its events lose their previous values.
         """
-        self.compacted, self.dropped = revision, max(self.dropped, revision - 1)
+        self.compacted = revision
+        self.dropped = max(self.dropped, revision - 1)
         kept = len(self._events) - self._position(revision)
         if kept <= min(len(self) // 2, _COMPACTED_EVENTS):
             self._rebuild_from(revision)
@@ -130,7 +131,11 @@ class History:
     def _rebuild_from(self, revision: int) -> None:
         """Start anew with the events from a revision on. If they are few, that is faster than dropping the others."""
         events = self._events[self._position(revision) :]
-        self._events, self._of_key, self._gone, self._bytes, self._first = [], {}, OrderedMap(), 0, 0
+        self._events = []
+        self._of_key = {}
+        self._gone = OrderedMap()
+        self._bytes = 0
+        self._first = 0
         for event in events:
             self.add(event)
 

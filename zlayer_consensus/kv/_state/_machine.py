@@ -307,7 +307,8 @@ class KeyValueMachine:
             return [COMPACT, self._store.revision, self._store.compacted]
         if isinstance(command, ResizeHistory):
             history = self._store.history
-            history.changes, history.size = command.changes or history.changes, command.size or history.size
+            history.changes = command.changes or history.changes
+            history.size = command.size or history.size
             history.trim(self._store.revision)
             return [HISTORY, self._store.revision, history.changes, history.size, history.compacted]
         return self._lease_command(command, context)

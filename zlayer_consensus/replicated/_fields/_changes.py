@@ -30,8 +30,10 @@ from ._store import (
 
 T = TypeVar("T")
 
-_MAX_ITEMS, _MAX_BYTES = 1000, 128 << 10
-"""A change ends when it has reached one of these, so that it is decoded and applied in about a millisecond."""
+# A change ends when it has reached one of these limits, so that it is decoded and applied in about a millisecond.
+_MAX_ITEMS = 1000
+_MAX_BYTES = 128 << 10
+
 _KEY_BYTES: Final = 16
 """What a key is assumed to take in a change, unless it is text or bytes."""
 _SHOWN: Final = 200

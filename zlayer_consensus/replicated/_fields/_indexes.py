@@ -40,7 +40,8 @@ class Indexes:
     def copy(self) -> Indexes:
         """Return indexes that can be changed independently."""
         made = Indexes(self._field, self.declared)
-        made._defaults, made.missing = self._defaults, self.missing.copy()
+        made._defaults = self._defaults
+        made.missing = self.missing.copy()
         made._entries = {attributes: each.copy() for attributes, each in self._entries.items()}
         return made
 

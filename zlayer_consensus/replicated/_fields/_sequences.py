@@ -33,7 +33,8 @@ class _Sequence(Collection, MutableSequence[Any]):
         self._stored = stored
         self._head: list[Any] = []
         """In reverse order."""
-        self._first, self._end = 0, len(stored)
+        self._first = 0
+        self._end = len(stored)
         self._used: dict[int, Any] = {}
         """By their stored positions, the items that were read or assigned."""
         self._assigned: set[int] = set()

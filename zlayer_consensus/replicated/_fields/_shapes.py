@@ -65,7 +65,8 @@ class Difference:
         if (old, new) in self._compared:
             return
         self._compared.add((old, new))
-        (kind, *before), (new_kind, *after) = self._recorded[old], self._declared[new]
+        kind, *before = self._recorded[old]
+        new_kind, *after = self._declared[new]
         is_same = kind == new_kind and len(before) == len(after)
         if not is_same or (kind == "union" and (before[0] != after[0] or before[1].keys() != after[1].keys())):
             types = f"from {type_text(self._recorded, old)} to {type_text(self._declared, new)}"

@@ -241,7 +241,8 @@ class Store:
         """Return a store that can be changed independently. The items are shared, since they are immutable."""
         made = Store()
         made.fields = {name: each if type(each) is bytes else each.copy() for name, each in self.fields.items()}
-        made.shapes, made._sizes = self.shapes, self._sizes.copy()
+        made.shapes = self.shapes
+        made._sizes = self._sizes.copy()
         if with_indexes:
             made.indexes = {name: each.copy() for name, each in self.indexes.items()}
         return made
@@ -258,7 +259,8 @@ class Store:
             if name in self.indexes:
                 self._update_indexes(kind, name, arguments, written)
             if kind == VALUE:
-                fields[name], sizes[name] = arguments[0], len(arguments[0])
+                fields[name] = arguments[0]
+                sizes[name] = len(arguments[0])
             elif kind == PUT:
                 sizes[name] += _put(fields[name], *arguments)
             elif kind == DELETE:

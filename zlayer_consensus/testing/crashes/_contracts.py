@@ -127,13 +127,15 @@ class LogStoreCrashContract(_Crashes):
     def test_run_ids_stay_consistent_after_crash(self) -> None:
         """Each run has a higher start count than all before, and the saved run ids are the old or the new ones."""
         files = SimulatedFileSystem()
-        run_id, heard = NO_RUN_ID, [dict[bytes, RunId]()]
+        run_id = NO_RUN_ID
+        heard = [dict[bytes, RunId]()]
         moments: list[tuple[SimulatedFileSystem, RunId, list[dict[bytes, RunId]]]] = []
         files.before = lambda _operation, _path: moments.append((files.crash(process_only=True), run_id, heard))
         for count in range(1, 4):
             log = self.make_log(files, GatedExecutor())
             outcome(log.open())
-            run_id, news = log.run_id, {b"p" * 16: RunId(count, b"%08d" % count)}
+            run_id = log.run_id
+            news = {b"p" * 16: RunId(count, b"%08d" % count)}
             heard = [*heard, news]
             outcome(log.save_run_ids(news))
             heard = [news]

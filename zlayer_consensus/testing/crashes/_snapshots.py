@@ -24,8 +24,10 @@ from ._scripts import MEMBERSHIP
 MakeMachineStore = Callable[[SimulatedFileSystem, IExecutor], IStateMachineStore]
 """Makes a store, not open, whose blocking work runs on the executor. Its state machine is not used."""
 
-_CHUNK_BYTES, _PART = 400, 900
-"""The sizes of a message and of a part of a snapshot in transfers, in bytes."""
+_CHUNK_BYTES = 400
+"""The size of a message in a transfer."""
+_PART = 900
+"""The size of a part of a snapshot in a transfer, in bytes."""
 
 
 @dataclass(frozen=True)

@@ -89,7 +89,8 @@ class _Pool:
             worker.process.join(1.0)
             return self._lost(worker, f"its process ended with exit code {worker.process.exitcode}")
         if outcome is None:
-            worker.started, worker.since = True, time.monotonic()
+            worker.started = True
+            worker.since = time.monotonic()
         else:
             worker.seed = None
         return outcome
@@ -124,7 +125,8 @@ class _Worker:
         return self.since + (timeout if self.started else max(timeout, RUN_TIMEOUT))
 
     def begin(self, seed: int) -> None:
-        self.seed, self.since = seed, time.monotonic()
+        self.seed = seed
+        self.since = time.monotonic()
         try:
             self.connection.send(seed)
         except OSError:

@@ -206,7 +206,8 @@ class Call:
     def write(self, chunk: bytes) -> Awaitable[None]:
         """Send more of the message that :meth:`send` has started."""
         if not self.ended:
-            self._output, self._unsent = memoryview(chunk), len(chunk)
+            self._output = memoryview(chunk)
+            self._unsent = len(chunk)
         return self._send_output()
 
     async def _send_output(self) -> None:

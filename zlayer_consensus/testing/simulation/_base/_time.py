@@ -203,11 +203,13 @@ class ProcessClock:
             ``poll`` handles its sockets before its timers.
         """
         if until > self.paused_until:
-            self.paused_until, self.timers_from = until, until + timers_late
+            self.paused_until = until
+            self.timers_from = until + timers_late
 
     def change_rate(self, rate: float) -> None:
         """Run faster or slower from now on. This clock's current time and the due times of its timers do not change."""
-        timeline, now = self._timeline, self._timeline.now
+        timeline = self._timeline
+        now = self._timeline.now
         for timer in dict.fromkeys(timer for _, _, timer in timeline._heap if timer._clock is self and timer.active()):
             left = timer._due - now
             # Only the last entry of a timer in the queue counts. A timer that waits for the end of a pause is overdue.

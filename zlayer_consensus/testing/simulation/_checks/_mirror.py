@@ -123,7 +123,9 @@ class Mirror:
         found.state = start.hard_state
         if start.purged.index > found.base.index:
             found.purge(start.purged)
-        self.durable, self.latest, self.pending = found, found.copy(), []
+        self.durable = found
+        self.latest = found.copy()
+        self.pending = []
         return ""
 
     def _compare_state(self, state: HardState) -> str:

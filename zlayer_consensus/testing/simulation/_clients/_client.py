@@ -247,7 +247,8 @@ class Client:
             if lowest and self.sequence + 1 - lowest >= self._window and not self.ignores_window:
                 return None
             self.sequence += 1
-            task.session, task.sequence = self.session, self.sequence
+            task.session = self.session
+            task.sequence = self.sequence
         return task
 
     def _begin(self, tasks: list[Task]) -> None:
@@ -274,7 +275,8 @@ class Client:
                 return
             other.name = "misuse"
             other.tries = 1
-            other.session, other.sequence = old.session, old.sequence
+            other.session = old.session
+            other.sequence = old.sequence
             self.in_flight[other] = None
             self._tracker.begin(other, misuse=True)
             self._send([other], host.process)

@@ -12,8 +12,10 @@ from .._machines._host import Host
 from .._machines._working_time import WorkingTime
 from .._plans._scenario import Scenario
 
-_PAUSE_LIMITS, _RETRY_SECONDS = 10, 1.0
-"""After a timer has reached ``method_timeout``, its method pauses for so many limits, and it waits so many seconds."""
+_PAUSE_LIMITS = 10
+"""After a timer has reached ``method_timeout``, its method pauses for this many times that limit."""
+_RETRY_SECONDS = 1.0
+"""How long such a timer waits before it runs again."""
 
 
 class ApplicationFaults:

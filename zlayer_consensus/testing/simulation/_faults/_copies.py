@@ -37,7 +37,9 @@ class CopyFaults:
             return
         host.kill()
         twin = self._cluster.add_host(founder=False)
-        twin.files, twin.own_disk, twin.is_copy = host.files.crash("all"), SimulatedFileSystem(), True
+        twin.files = host.files.crash("all")
+        twin.own_disk = SimulatedFileSystem()
+        twin.is_copy = True
         self._impostor(twin, "copied disk", f"of node {host.node_id} runs as node {twin.node_id}")
         twin.expects.add("node_removed")  # the original may be removed meanwhile
         host.restart(self._context.span(random))
@@ -61,7 +63,8 @@ class CopyFaults:
             self._quorums.outdated += 1  # members that join from now on do not know of the restart
             self._quorums.lose(host.node_id, "outdated")
             host.kill()
-            host.files, host.own_disk = copied, host.files
+            host.own_disk = host.files
+            host.files = copied
             host.at_start.clear()
             self._impostor(host, "outdated disk", f"node {host.node_id}")
             host.restart(self._context.span(random))

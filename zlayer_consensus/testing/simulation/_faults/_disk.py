@@ -191,7 +191,8 @@ class DiskFaults:
         self._context.harm("wipe")
         self._context.trace("wipe", f"node {host.node_id}")
         host.kill()
-        host.own_disk, host.files = host.files, SimulatedFileSystem()
+        host.own_disk = host.files
+        host.files = SimulatedFileSystem()
         host.at_start.clear()
         host.restart(self._context.span(random))
         again: Callable[[], object] = random.choice((lambda: self.restore(host, random), lambda: self.retire(host)))
@@ -208,7 +209,8 @@ class DiskFaults:
         member = self._quorums.committed().members.get(host.node_id)
         if member is not None and member.peer_address not in host.addresses:
             return  # the leader does not know where the machine is, so an operator has to replace the member
-        old, new = host.node_id, host.node_id + 1000
+        old = host.node_id
+        new = host.node_id + 1000
         self._quorums.lose(old, "lost")
         self._context.harm("lost disk")
         self._context.trace("lost disk", f"node {old}")

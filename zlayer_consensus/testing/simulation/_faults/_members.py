@@ -126,7 +126,8 @@ class MemberFaults:
             host = self._newcomer(random)
             if host is None:
                 return
-            node_id, address = host.node_id, host.address
+            node_id = host.node_id
+            address = host.address
         self._operate(
             random,
             "voter added",
@@ -143,7 +144,8 @@ class MemberFaults:
         host = self._newcomer(random)
         if host is None:
             return
-        promote, blocking = random.random() < 0.5, random.random() < 0.5
+        promote = random.random() < 0.5
+        blocking = random.random() < 0.5
         self._operate(
             random,
             "learner added",
@@ -260,7 +262,8 @@ class MemberFaults:
     def _announce(self, random: Random, host: Host) -> None:
         member = self._quorums.committed().members.get(host.node_id)
         if member is not None and member.peer_address != host.address:
-            seconds, address = self._timeout(random), host.address
+            seconds = self._timeout(random)
+            address = host.address
             self._ask(random, "address", lambda node: node.move_member(host.node_id, address, timeout=seconds))
 
     def transfer(self, random: Random) -> None:

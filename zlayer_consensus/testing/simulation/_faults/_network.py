@@ -223,7 +223,8 @@ class NetworkFaults:
             elif what == 1:
                 link.delay = (0.0, timeout * random.choice((0.3, 1.0, 2.0)))
             elif what == 2:
-                link.straggle, link.straggle_delay = 0.5, 3 * timeout
+                link.straggle = 0.5
+                link.straggle_delay = 3 * timeout
             else:
                 link.duplicate = link.reply_loss = 0.5
         span = self._context.long_span(random)

@@ -47,7 +47,8 @@ class ProcessFaults:
         if random.random() < 0.5:
             self._context.later(self._context.span(random), self._lose_power_too, host, random)
         else:
-            operations, nth = random.choice((("write",), ("sync",))), random.choice((1, 1, 2, 3))
+            operations = random.choice((("write",), ("sync",)))
+            nth = random.choice((1, 1, 2, 3))
             host.at_start.append(lambda: host.arm(operations, nth, lambda *_: self._lose_power_too(host, random)))
 
     def _lose_power_too(self, host: Host, random: Random) -> None:

@@ -185,7 +185,8 @@ class SnapshotFaults:
 
     def _cut_off_until_behind(self, group: list[Host], index: int, then: Callable[[Process], Deferred[None]]) -> None:
         """Cut a group off until a leader outside it has applied more than ``index``, and ``then(leader)`` is done."""
-        context, timeout = self._context, self._context.config.election_timeout_max
+        context = self._context
+        timeout = self._context.config.election_timeout_max
         rest = [host.address for host in self._cluster.hosts.values() if host not in group]
         pairs = self._network.partition([host.address for host in group], rest)
         context.trace("cut off", f"nodes {sorted(host.node_id for host in group)}")
