@@ -161,7 +161,8 @@ class PrivateReactor(_Reactor):
 
         Once is enough for many calls. That saves system calls, each of which hands over the GIL.
         """
-        if (turn := self._turn) != self._woken_in_turn and self._has_its_descriptors():
+        turn = self._turn
+        if turn != self._woken_in_turn and self._has_its_descriptors():
             super().wakeUp()
             self._woken_in_turn = turn  # last, so that Ctrl-C or a signal handler finds nothing half done
 

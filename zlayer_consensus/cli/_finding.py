@@ -34,7 +34,11 @@ class Finding:
     @property
     def severity(self) -> str:
         """``error``, ``warning`` or ``note``."""
-        return "note" if not self.exit_code else "warning" if self.exit_code == ExitCode.HARMLESS else "error"
+        if not self.exit_code:
+            return "note"
+        if self.exit_code == ExitCode.HARMLESS:
+            return "warning"
+        return "error"
 
 
 def first_error(findings: Iterable[Finding]) -> int:

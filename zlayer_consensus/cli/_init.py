@@ -188,7 +188,9 @@ def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str])
             clients.append(_OPERATOR)
             continue
         prefixes: dict[str, list[str]] = {"read": [], "write": [], "administer": []}
-        for right in filter(None, (rights if colon else "read,write").split(",")):
+        if not colon:
+            rights = "read,write"
+        for right in filter(None, rights.split(",")):
             kind, equals, prefix = right.partition("=")
             if kind not in prefixes or (kind == "administer" and equals):
                 raise click.BadParameter(f"{right!r} is not read, write, read=PREFIX, write=PREFIX or administer")
@@ -228,9 +230,12 @@ def members_table(members: Iterable[tuple[int, str, str, str]]) -> str:
 
 def _application(_ctx: click.Context, _param: click.Parameter, given: str | None) -> str:
     """Check the form of ``--application``. The module is not imported, because only the nodes' machines need it."""
-    if given is not None and (rule := application_rule(given)):
+    if given is None:
+        return ""
+    rule = application_rule(given)
+    if rule:
         raise click.BadParameter(f"{given!r} {rule}")
-    return given or ""
+    return given
 
 
 def _name(_ctx: click.Context, _param: click.Parameter, value: str | None) -> str | None:

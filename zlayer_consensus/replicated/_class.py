@@ -86,8 +86,10 @@ class Replicated(Describable):
         super().__init_subclass__(**others)
         if "_application_name" in vars(cls):  # for slots, the class is made a second time, without its keywords
             return
-        if name is not None and (rule := name_rule(name)):
-            raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
+        if name is not None:
+            rule = name_rule(name)
+            if rule:
+                raise TypeError(f"the name of {cls.__name__} {rule}, not {name!r}")
         cls._application_name = name
         cls._decimal_context = decimal.getcontext().copy()
         mark_constants(cls)

@@ -312,7 +312,8 @@ def _describe_call(key: bytes, value: bytes | None) -> str:
         what = f"a timer of {method_in(rest)}" if kind == TIMER else f"the schedule of {rest.decode(errors='replace')}"
     else:
         what = f"the task {task_id(key)}" if kind == TASK else f"the call that the task {task_id(key)} has returned"
-    if value is None or (stored := StoredCall.decode(value)).due_ms == NEVER_MS:
+    stored = None if value is None else StoredCall.decode(value)
+    if stored is None or stored.due_ms == NEVER_MS:
         return f"remove {what}"
     if kind in (TASK, RETURNED):
         what += f" ({method_in(stored.call)})"

@@ -32,7 +32,8 @@ def moment_at(time_ms: int) -> datetime:
     try:
         return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=time_ms)
     except OverflowError:
-        return (datetime.max if time_ms > 0 else datetime.min).replace(tzinfo=UTC)
+        nearest = datetime.max if time_ms > 0 else datetime.min
+        return nearest.replace(tzinfo=UTC)
 
 
 class Schedule:

@@ -229,7 +229,10 @@ class Connection(Database):
 
     def _authorize(self, action: int, name: str | None, other: str | None, schema: str | None, _by: str | None) -> int:
         name = other if action == apsw.SQLITE_FUNCTION else name
-        if self._trusted or not (what := self._forbidden(action, (name or "").lower(), schema)):
+        if self._trusted:
+            return apsw.SQLITE_OK
+        what = self._forbidden(action, (name or "").lower(), schema)
+        if not what:
             return apsw.SQLITE_OK
         self._explanation = f"{what} is not allowed in a replicated database"
         return apsw.SQLITE_DENY

@@ -276,7 +276,10 @@ def _aliased_columns(kind: type, columns: list[str]) -> dict[str, str]:
     aliases = {each.name: [[each.alias]] for each in attrs.fields(kind)} if attrs.has(kind) else aliases_of(kind)
     found = {}
     for name, paths in aliases.items():
-        if name not in columns and (path := next((each for each in paths if each[0] in columns), None)):
+        if name in columns:
+            continue
+        path = next((each for each in paths if each[0] in columns), None)
+        if path:
             if len(path) > 1:
                 rule = f"its alias is a path into the column {path[0]}; select the value AS {name}"
                 raise sqlite3.ProgrammingError(f"no column fits {kind.__name__}.{name}: {rule}")

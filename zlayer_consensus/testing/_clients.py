@@ -112,7 +112,10 @@ class _Waiter:
     async def wait(self, seconds: float) -> None:
         now = self._network.clock.seconds
         end = now() + seconds
-        while not self._is_woken and (started := now()) < end:
+        while not self._is_woken:
+            started = now()
+            if started >= end:
+                break
             if not self._blocks:
                 await asyncio.sleep(0)
             if now() == started:  # otherwise another task has moved the clock in this turn of the loop

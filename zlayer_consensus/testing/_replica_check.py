@@ -128,8 +128,10 @@ class ReplicaCheck:
             first, expected = seen.setdefault(node.metrics().last_applied, (node, digest))
             if _differ(expected, digest):
                 where = ""
-                if isinstance(machine, FunctionStateMachine) and (found := difference(machine.state, _state_of(first))):
-                    where = ": {} is {} and {}".format(*found)
+                if isinstance(machine, FunctionStateMachine):
+                    found = difference(machine.state, _state_of(first))
+                    if found:
+                        where = ": {} is {} and {}".format(*found)
                 self.is_enabled = False
                 raise AssertionError(f"the nodes {node.node_id} and {first.node_id} differ{where}. {_RULE}")
             if first is node and isinstance(machine, FunctionStateMachine):

@@ -59,8 +59,12 @@ def _seeds(_context: click.Context, _parameter: click.Parameter, value: str | No
     if match is None:
         raise click.BadParameter(f"{value!r} is not a seed, nor a range like 1..100 or 1..")
     first = int(match[1])
-    last = first if match[2] is None else int(match[3]) if match[3] else None
-    if last is not None and last < first:
+    if match[2] is None:
+        return first, first
+    if not match[3]:
+        return first, None
+    last = int(match[3])
+    if last < first:
         raise click.BadParameter(f"{value!r} ends before it begins")
     return first, last
 
@@ -289,7 +293,11 @@ def _print_json(report: Report, elapsed: float, plans: dict[int, Plan]) -> None:
 
 
 def _colour(outcome: Outcome) -> str:
-    return "red" if outcome.failed else "green" if outcome.verdict == "passed" else "yellow"
+    if outcome.failed:
+        return "red"
+    if outcome.verdict == "passed":
+        return "green"
+    return "yellow"
 
 
 class _Progress:

@@ -55,7 +55,8 @@ def diff(a: DataDirectory, b: DataDirectory, out: Output, payloads: Payloads) ->
     """
     for each in (a, b):
         each.require()
-    sides, found = (a if a.running else b).again(lambda: _compared(out, a, b))
+    maybe_running = a if a.running else b
+    sides, found = maybe_running.again(lambda: _compared(out, a, b))
     for side in sides:
         _show_side(out, side)
     one, other = sides

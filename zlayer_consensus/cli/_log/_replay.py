@@ -140,17 +140,21 @@ def _values(path: str, value: Any, outer: dict[int, str]) -> Iterator[tuple[str,
     """
     if id(value) in outer:
         yield path, f"(the same object as {outer[id(value)]})"
-    elif isinstance(value, set | frozenset) and value:
+        return
+    if isinstance(value, set | frozenset) and value:
         yield from ((f"{path}{{}}", text) for text in sorted(map(_text, value)))
-    elif (first := next(contents(value), None)) is None or len(outer) > MAX_DEPTH:
+        return
+    first = next(contents(value), None)
+    if first is None or len(outer) > MAX_DEPTH:
         yield path, _repr(value)
-    else:
-        inner = outer | {id(value): path}
-        has_fields = isinstance(first[0], str) and type(value) not in MAPPINGS
-        if has_fields:
-            yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
-        for key, item in contents(value):
-            yield from _values(f"{path}.{key}" if has_fields else f"{path}[{_text(key)}]", item, inner)
+        return
+
+    inner = outer | {id(value): path}
+    has_fields = isinstance(first[0], str) and type(value) not in MAPPINGS
+    if has_fields:
+        yield path, f"{type(value).__name__}(...)"  # classes in a union can have the same fields
+    for key, item in contents(value):
+        yield from _values(f"{path}.{key}" if has_fields else f"{path}[{_text(key)}]", item, inner)
 
 
 def _text(key: Any) -> str:

@@ -51,13 +51,15 @@ def stat(directory: DataDirectory, out: Output) -> ExitCode:
         _show_bare_segments(directory, out)
     if directory.unseen_snapshots:
         verdict = without_snapshots(directory, verdict)
-    elif (broken := _snapshots(directory, out)) is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
-        verdict = broken
-    elif identity is not None and found is not None:
-        try:
-            fit(directory, identity)
-        except (StorageCorrupt, WrongIdentity) as error:
-            verdict = refusal(directory, error)
+    else:
+        broken = _snapshots(directory, out)
+        if broken is not None and verdict.exit_code in (ExitCode.OK, ExitCode.HARMLESS):
+            verdict = broken
+        elif identity is not None and found is not None:
+            try:
+                fit(directory, identity)
+            except (StorageCorrupt, WrongIdentity) as error:
+                verdict = refusal(directory, error)
     _other_files(directory, out, found)
     show_verdict(out, verdict)
     return verdict.exit_code
@@ -200,7 +202,12 @@ def _show_segments(directory: DataDirectory, out: Output, found: Findings) -> No
             "chain_end": f"{each.chain:08x}",
         }
         shown = (first, last) if count else ("-", "-")
-        sealed = "sealed" if each.sealed else "active" if each is found.index.active else "seal missing"
+        if each.sealed:
+            sealed = "sealed"
+        elif each is found.index.active:
+            sealed = "active"
+        else:
+            sealed = "seal missing"
         line = f"  {name:<46} {shown[0]:>9} {shown[1]:>9} {count:>9} {used:>11} {each.header.size:>11}  {sealed}"
         out.put("segment", fields, line)
 

@@ -194,18 +194,36 @@ def encode_part(response: Mapping[str, object], name: str, *, is_first: bool, is
     if is_first and is_last:
         return encode(response)
     items = msgspec.json.encode(_plain(response[name]))[1:-1]
-    start = b'{"%b":[' % name.encode() if is_first else b"," if items else b""
-    return start + items + (b"]," + encode({**response, name: None})[1:] if is_last else b"")
+
+    if is_first:
+        start = b'{"%b":[' % name.encode()
+    elif items:
+        start = b","
+    else:
+        start = b""
+
+    if is_last:
+        other_fields = encode({**response, name: None})
+        end = b"]," + other_fields.removeprefix(b"{")
+    else:
+        end = b""
+    return start + items + end
 
 
 def _plain(value: Any) -> Any:
     """Convert integers and enums to strings, and drop empty fields. Empty messages stay."""
     if type(value) is dict:
-        return {
-            name: str(each) if type(each) is int else each if type(each) is bytes else _plain(each)
-            for name, each in value.items()
-            if each or type(each) is dict
-        }
+        fields: dict[str, Any] = {}
+        for name, item in value.items():
+            if not item and type(item) is not dict:
+                continue
+            if type(item) is int:
+                fields[name] = str(item)
+            elif type(item) is bytes:
+                fields[name] = item
+            else:
+                fields[name] = _plain(item)
+        return fields
     if type(value) is list:
         return [_plain(each) for each in value]
     return value.name if isinstance(value, IntEnum) else value

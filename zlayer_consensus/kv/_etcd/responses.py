@@ -344,7 +344,10 @@ class Responder:
         return {"header": {}, "members": [{"clientURLs": urls} for each in members if (urls := each["clientURLs"])]}
 
     def _urls(self, listener: str, address: str) -> list[str]:
-        return [f"{'https' if listener in self._secure else 'http'}://{address}"] if address else []
+        if not address:
+            return []
+        scheme = "https" if listener in self._secure else "http"
+        return [f"{scheme}://{address}"]
 
     def status(self, timeout: float | None) -> Deferred[StatusResponse]:
         """Fires with the status of this node."""

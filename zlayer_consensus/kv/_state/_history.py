@@ -96,7 +96,10 @@ class History:
         :param step: the number of events after which no further revision is dropped; 0 for that of a write.
         """
         least = max(0, len(self) - (step or _TRIMMED_EVENTS))
-        while (count := len(self)) > least and (revision := self._events[self._first][0]) < keep:
+        while (count := len(self)) > least:
+            revision = self._events[self._first][0]
+            if revision >= keep:
+                break
             if revision > self.dropped:
                 if count <= self.changes and self._bytes <= self.size:
                     break

@@ -229,13 +229,20 @@ class KeyValueMachine:
         first_revision = store.revision + 1
         ended: list[int] = []
         keys = 0
-        while len(ended) < _LEASES_PER_TIMER and (first := leases.first()) and first[0] <= context.elapsed_ms:
-            keys += leases.key_count(first[1])
+        while len(ended) < _LEASES_PER_TIMER:
+            first = leases.first()
+            if not first:
+                break
+            due_ms, lease = first
+            if due_ms > context.elapsed_ms:
+                break
+            keys += leases.key_count(lease)
             if ended and keys > MAX_VISITED_KEYS:
                 break
-            self._end_lease(first[1])
+
+            self._end_lease(lease)
             store.commit(trim=False)
-            ended.append(first[1])
+            ended.append(lease)
         if store.revision >= first_revision:
             store.history.trim(first_revision)
         self.expired_leases += len(ended)

@@ -232,11 +232,14 @@ class Store:
 
     def _replace(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
         self._sum = (self._sum + share_of(new) - share_of(old)) & _SUM_MASK
-        if self.leases and (before := lease_of(old)) != (after := lease_of(new)):
-            if before:
-                self.leases.detach(before, key)
-            if after:
-                self.leases.attach(after, key)
+        if self.leases:
+            before = lease_of(old)
+            after = lease_of(new)
+            if before != after:
+                if before:
+                    self.leases.detach(before, key)
+                if after:
+                    self.leases.attach(after, key)
         if old is not None:
             self._memory_bytes -= _KEY_OVERHEAD + len(key) + len(old)
         if new is None:
@@ -261,7 +264,8 @@ class Store:
 
         :raises ValueError: if the key was already loaded, or if its lease is missing.
         """
-        if (lease := lease_of(record)) and lease not in self.leases:
+        lease = lease_of(record)
+        if lease and lease not in self.leases:
             raise ValueError(f"the lease of the key {key!r} is not in the snapshot")
         if self.get(key) is not None:
             raise ValueError("the snapshot has a key twice")

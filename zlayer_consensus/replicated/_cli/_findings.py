@@ -18,7 +18,8 @@ def examine_releases(cluster: ClusterView) -> Iterator[Finding]:
 def _migrations(cluster: ClusterView) -> Iterator[Finding]:
     """Report migrations that run or are pending. One that has failed is a problem of its member."""
     for node_id, status in sorted(cluster.statuses.items()):
-        if (release := status.release) is None or not release.pending or release.unfit or not status.members:
+        release = status.release
+        if release is None or not release.pending or release.unfit or not status.members:
             continue
         name = cluster.name(node_id)
         migrations = ", ".join(release.pending)
@@ -34,7 +35,11 @@ def _migrations(cluster: ClusterView) -> Iterator[Finding]:
 def _unused_fields(cluster: ClusterView) -> Iterator[Finding]:
     """Report the fields that a release has dropped without a migration."""
     releases = [status.release for status in cluster.statuses.values() if status.release]
-    if releases and (fields := max(releases, key=lambda each: each.leading_since).unused_fields):
+    if not releases:
+        return
+    latest = max(releases, key=lambda each: each.leading_since)
+    fields = latest.unused_fields
+    if fields:
         yield Finding(
             ExitCode.OK,
             "The state",

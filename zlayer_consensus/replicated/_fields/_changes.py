@@ -91,8 +91,10 @@ def merged(changes: Iterable[Change]) -> Iterator[Change]:
         elif change[0] != PUT:
             own.append(change)
         else:
-            if not (own and isinstance(items := own[-1], dict)):
-                own.append(items := {})
+            items = own[-1] if own else None
+            if not isinstance(items, dict):
+                items = {}
+                own.append(items)
             items.update(zip(map(to_key, change[2]), change[3], strict=True))
     for name, own in by_field.items():
         for each in own:

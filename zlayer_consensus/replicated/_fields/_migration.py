@@ -64,8 +64,10 @@ def without_class(shape: Shape, at: int, wire: Any, make_object: Callable[[Any],
         )
     if kind == "optional":
         return without_class(shape, rest[0], wire, make_object)
-    if kind == "union" and type(wire) is dict and (tag := next(iter(wire))) in rest[1]:
-        return make_object({tag: without_class(shape, rest[1][tag], wire[tag], make_object)})
+    if kind == "union" and type(wire) is dict:
+        tag = next(iter(wire))
+        if tag in rest[1]:
+            return make_object({tag: without_class(shape, rest[1][tag], wire[tag], make_object)})
     if kind not in _KINDS and kind != "fixed tuple":
         return unwrap(wire)
     container, items, maxlen = open_container(wire)

@@ -72,8 +72,12 @@ def written_by(changes: list[Change], store: Store) -> Iterator[int]:
         yield hash((name,))
         if kind in (PUT, DELETE):
             yield from (hash((name, to_key(wire))) for wire in arguments[0])
-        elif kind == TABLE and len(old := store.fields.get(name, ())) <= MAX_WRITTEN:
-            # This is also how the last key is removed, which must not wake those who wait for other keys.
-            yield from (hash((name, key)) for key in (old if type(old) is dict else ()))
-        elif kind in (TABLE, SHAPE, DROP):
+        elif kind == TABLE:
+            old = store.fields.get(name, ())
+            if len(old) > MAX_WRITTEN:
+                yield EVERYTHING
+            elif type(old) is dict:
+                # This is also how the last key is removed, which must not wake those who wait for other keys.
+                yield from (hash((name, key)) for key in old)
+        elif kind in (SHAPE, DROP):
             yield EVERYTHING

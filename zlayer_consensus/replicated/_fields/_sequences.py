@@ -161,7 +161,8 @@ class _Sequence(Collection, MutableSequence[Any]):
     def index(self, item: Any, start: int = 0, stop: int | None = None, /) -> int:
         """Return the position of the first item that equals this one."""
         for position in range(len(self))[start:stop]:
-            if (each := self._item(position)) is item or each == item:
+            candidate = self._item(position)
+            if candidate is item or candidate == item:
                 return position
         raise ValueError(f"{item!r} is not in {self._REAL.__name__}")
 
@@ -183,8 +184,10 @@ class _Sequence(Collection, MutableSequence[Any]):
         shift = len(self._head) - self._first
         changed = []
         for at in sorted(self._assigned if codec.is_immutable else self._used):
-            if first <= at < end and (data := codec.encode(self._used[at], at + shift)) != stored[at]:
-                changed.append((at, 1, [data]))
+            if first <= at < end:
+                data = codec.encode(self._used[at], at + shift)
+                if data != stored[at]:
+                    changed.append((at, 1, [data]))
         # As separate changes, since one change costs as much as the items between its first edit and its last.
         if changed:
             yield from edits(codec.name, changed)

@@ -178,8 +178,10 @@ class _Table(Collection):
         codec = self._reader.codec
         for key, item in list(self._used.items()):  # encoding an item that contains this collection uses more
             may_differ = not codec.is_immutable or key in self._assigned
-            if may_differ and (data := codec.encode(item, key)) != self._base[key]:
-                yield self._stored_key(key), data
+            if may_differ:
+                data = codec.encode(item, key)
+                if data != self._base[key]:
+                    yield self._stored_key(key), data
         for key, item in self._new.items():
             yield codec.encode_key(key), b"" if codec.kind is set else codec.encode(item, key)
 
@@ -458,7 +460,10 @@ class SetField(_Table):
     def symmetric_difference_update(self, other: Iterable[Any], /) -> None:
         """Remove the members of another that this set has, and add the rest."""
         for member in set(other):
-            (self.discard if member in self else self.add)(member)
+            if member in self:
+                self.discard(member)
+            else:
+                self.add(member)
 
     def intersection(self, *others: Iterable[Any]) -> Any:
         """Return the members that all others have, too."""

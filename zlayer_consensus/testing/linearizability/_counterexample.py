@@ -70,14 +70,21 @@ class Counterexample:
         table = [("", "process", "called", "returned", "operation", "")]
         for each, place, stuck in self.rows():
             what = self.model.describe(each)
+            if self.reason:
+                what = f"{each.key!r}: {what}"
+                remark = "(contradiction)"
+            elif stuck:
+                remark = "(cannot be placed)"
+            else:
+                remark = ""
             table.append(
                 (
                     str(place or ""),
                     str(each.process),
                     format_time(each.call_time),
                     format_time(each.return_time),
-                    f"{each.key!r}: {what}" if self.reason else what,
-                    "(contradiction)" if self.reason else "(cannot be placed)" if stuck else "",
+                    what,
+                    remark,
                 )
             )
         widths = [max(len(row[column]) for row in table) for column in range(5)]

@@ -65,7 +65,12 @@ class CasRegister(Model):
             return f"read → {operation.result!r}"
         if function == "write":
             return f"write {argument!r}" + (" → unknown" if operation.unknown else "")
-        end = "unknown" if operation.unknown else "done" if operation.result else "refused"
+        if operation.unknown:
+            end = "unknown"
+        elif operation.result:
+            end = "done"
+        else:
+            end = "refused"
         return f"cas {argument[0]!r} to {argument[1]!r} → {end}"
 
     def describe_state(self, state: Any) -> str:

@@ -134,7 +134,12 @@ def _drawing(counterexample: Counterexample) -> str:
             _bar(counterexample, counterexample.start, scale, rows[counterexample.start.process], "start", None)
         )
     for each, place, stuck in counterexample.rows():
-        kind = "bad" if stuck else "open" if each.unknown else "done"
+        if stuck:
+            kind = "bad"
+        elif each.unknown:
+            kind = "open"
+        else:
+            kind = "done"
         parts.append(
             _bar(counterexample, each, scale, rows[each.process], kind, (place, points[place]) if place else None)
         )

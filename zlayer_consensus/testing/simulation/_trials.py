@@ -287,7 +287,10 @@ class Trials:
     def _leader(self) -> tuple[Host, int] | None:
         """Return the leader with the highest term, and that term."""
         for host in self._cluster.leaders():
-            if host.process is not None and (core := host.process.internals.core) is not None:
+            if host.process is None:
+                continue
+            core = host.process.internals.core
+            if core is not None:
                 return host, core.term
         return None
 

@@ -201,7 +201,9 @@ class Call:
 
         :param length: the length of the whole message, if this is only its start. :meth:`write` sends the rest.
         """
-        return self.write(b"\0%b%b" % ((len(message) if length is None else length).to_bytes(4), message))
+        if length is None:
+            length = len(message)
+        return self.write(b"\0%b%b" % (length.to_bytes(4), message))
 
     def write(self, chunk: bytes) -> Awaitable[None]:
         """Send more of the message that :meth:`send` has started."""

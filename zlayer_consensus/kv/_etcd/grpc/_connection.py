@@ -405,7 +405,10 @@ class Http2Connection(protocol.Protocol):
         pause = len(self._input) > _READ_AHEAD_BYTES
         if pause != self._reading_paused:
             self._reading_paused = pause
-            (self.transport.pauseProducing if pause else self.transport.resumeProducing)()
+            if pause:
+                self.transport.pauseProducing()
+            else:
+                self.transport.resumeProducing()
         self._link.hold(len(self._input) + self._header_bytes + self._unsent)
 
     # The open calls

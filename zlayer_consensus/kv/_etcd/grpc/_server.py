@@ -129,7 +129,11 @@ class GrpcServer:
         except Overloaded as error:
             self._host.explain(error, call.head)  # counts it
             call.turn_away(str(error))
-        if not call.ended and (last := await method.serve(call)) is not None:
+        if call.ended:
+            return
+
+        last = await method.serve(call)
+        if last is not None:
             sending = call.send(last)
             del last  # the call has a copy, which counts towards the limit on memory
             await sending

@@ -132,8 +132,10 @@ class WatchStream:
         """
         async with self._group.sending():
             revisions = {watcher.progress for watcher in self._watchers.values()}
-            if len(revisions) == 1 and (revision := revisions.pop()) is not None:
-                await self._group.send(self._responder.watch_changes(-1, Changes(revision)))
+            if len(revisions) == 1:
+                revision = revisions.pop()
+                if revision is not None:
+                    await self._group.send(self._responder.watch_changes(-1, Changes(revision)))
 
     async def _report_idle_watches(self) -> None:
         """Report progress to the watches that have missed nothing, but would be resumed at a compacted revision.
@@ -143,8 +145,10 @@ class WatchStream:
         compacted = await self._responder.compacted_revision()
         async with self._group.sending():
             for watch_id, watcher in list(self._watchers.items()):
-                if self._group.reported[watch_id] < compacted and (revision := watcher.progress) is not None:
-                    await self._group.send(self._responder.watch_changes(watch_id, Changes(revision)))
+                if self._group.reported[watch_id] < compacted:
+                    revision = watcher.progress
+                    if revision is not None:
+                        await self._group.send(self._responder.watch_changes(watch_id, Changes(revision)))
 
 
 def _send(call: Call, response: WatchResponse) -> Awaitable[None]:

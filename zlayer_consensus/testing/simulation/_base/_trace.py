@@ -116,7 +116,12 @@ class Recorder:
         self._states[internals] = state
         role, term, leader = state[:3]
         if state[:3] != before[:3]:
-            led = "" if role == "leader" else f", led by {leader}" if leader else ", without a leader"
+            if role == "leader":
+                led = ""
+            elif leader:
+                led = f", led by {leader}"
+            else:
+                led = ", without a leader"
             self._line(node_id, "state", f"is {role} in term {term}{led}")
         if state[3:] != before[3:]:
             text = f"last {brief(core.last)}, durable {core.durable}, commit {core.commit_index}, applied {applied}"

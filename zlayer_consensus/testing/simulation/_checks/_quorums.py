@@ -36,8 +36,11 @@ class Quorums:
         """Return the newest configuration that is committed; an empty one before the first."""
         checker = self._checker
         log = checker.committed
-        found = [(i, at) for at in checker.configs if (i := at.index) <= len(log) and log[i - 1][0] == at.term]
-        return checker.configs[max(found)[1]] if found else Membership()
+        found = [at for at in checker.configs if at.index <= len(log) and log[at.index - 1][0] == at.term]
+        if not found:
+            return Membership()
+        newest = max(found, key=lambda at: at.index)
+        return checker.configs[newest]
 
     def removed(self, node_id: int) -> bool:
         """Return whether a node was removed from the cluster permanently."""

@@ -138,8 +138,11 @@ class ApplicationFaults:
             self._install(random, host, self._former if back else release, random.random() < undone)
         # Most deploys of a broken release are halted before they have reached all members.
         is_halted = release in self._context.broken and random.random() < 0.5
-        # Members of a class have to be up together for a handover.
-        delay = (1.0 if self._scenario.is_class else 0.3) * self._context.span(random) if old or further else 0.0
+        delay = 0.0
+        if old or further:
+            # Members of a class have to be up together for a handover.
+            factor = 1.0 if self._scenario.is_class else 0.3
+            delay = factor * self._context.span(random)
         if (old or further) and not is_halted:
             self._context.later(delay, self._step, random, further - (not old), undone)
         elif self._releases[1:]:

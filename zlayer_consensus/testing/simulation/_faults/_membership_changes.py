@@ -99,7 +99,8 @@ class ChangeFaults:
         def transfer(node_id: int) -> None:
             leader = self._cluster.hosts[node_id]
             others = sorted(self._quorums.committed().voters - {node_id})
-            if (process := leader.process) is None or not others:
+            process = leader.process
+            if process is None or not others:
                 return
             target = self._cluster.hosts[random.choice(others)]
             seconds = self._context.config.election_timeout_max

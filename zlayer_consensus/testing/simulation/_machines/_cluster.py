@@ -54,13 +54,13 @@ class SimulatedCluster:
 
     def leaders(self) -> list[Host]:
         """Return the hosts whose nodes are leaders, highest term first."""
-        found = [
-            (-core.term, host.node_id, host)
-            for host in self.hosts.values()
-            if host.process is not None
-            and (core := host.process.internals.core) is not None
-            and core.role is Role.LEADER
-        ]
+        found = []
+        for host in self.hosts.values():
+            if host.process is None:
+                continue
+            core = host.process.internals.core
+            if core is not None and core.role is Role.LEADER:
+                found.append((-core.term, host.node_id, host))
         return [host for _, _, host in sorted(found)]
 
     def once_led(self, call: Callable[[Random], object], random: Random) -> None:

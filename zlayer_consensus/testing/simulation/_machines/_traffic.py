@@ -78,7 +78,13 @@ class Traffic:
         elif kind == "reply":
             self._amnesia(self._hosts[sender], self._hosts[receiver], message)
         if self._triggers:
-            self._fire(sender if kind == "request" else receiver if kind in ("reply", "error") else 0, left=False)
+            if kind == "request":
+                node_id = sender
+            elif kind in ("reply", "error"):
+                node_id = receiver
+            else:
+                node_id = 0
+            self._fire(node_id, left=False)
 
     def _sent(self, address: str) -> None:
         if self._triggers:
