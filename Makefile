@@ -102,8 +102,8 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests benchmarks)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
-STORE := --scenario tests.testing._coordination:scenario
-CLASSES := --scenario tests.testing._shop:scenario
+STORE := --scenario tests.kv.simulation._coordination:scenario
+CLASSES := --scenario tests.replicated.simulation._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds

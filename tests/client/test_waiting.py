@@ -19,7 +19,7 @@ from tests.kits.kv.store_clients import ConnectionsTestCase
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.simulated_nodes.node_cluster import log_lines
-from tests.node.reads.test_waiting_queries import DURING_EVALUATION, Queue
+from tests.replicated.node.test_waiting_queries import DURING_EVALUATION, Queue
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site

@@ -26,7 +26,7 @@ __all__ = ["Result", "RunFailed", "kill_all", "run"]
 
 PACKAGE = "zlayer_consensus"
 SIMULATE = f"{PACKAGE}.testing.simulate"
-STORE = "tests.testing._coordination:scenario"
+STORE = "tests.kv.simulation._coordination:scenario"
 """The scenario of a mutant that names none: the key-value store, with its leases, watches and locks."""
 CAUGHT = {10: "safety", 11: "liveness", 12: "crash"}
 """The simulator's exit codes that mean that a seed failed."""

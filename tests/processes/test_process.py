@@ -18,9 +18,9 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
+from tests.kits.real_nodes.single_node import Node
 from tests.kits.storage.real_disk import mount
 from tests.kits.system import TWISTD, child_environment, free_ports
-from tests.processes._helpers import Node
 
 
 class ProcessTests(SynchronousTestCase):

@@ -1,4 +1,4 @@
-"""Which writes wake a query of a database. ``tests/node/reads/test_live_query_fuzz.py`` checks that none is missed."""
+"""Which writes wake a query of a database. ``tests/replicated/test_live_query_fuzz.py`` checks that none is missed."""
 
 from __future__ import annotations
 

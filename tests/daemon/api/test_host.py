@@ -12,8 +12,8 @@ from treq.testing import StubTreq
 from twisted.logger import LogLevel
 
 import zlayer_consensus as zc
-from tests.daemon.api._helpers import ALL, JSON, AccessTestCase
 from tests.kits.examples import example
+from tests.kits.web.access import ALL, JSON, AccessTestCase
 from tests.kits.web.hosts import host_of
 from zlayer_consensus import kv
 from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKind, Right

@@ -10,12 +10,11 @@ from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import parts
+from tests.kits.simulated_nodes.small_disks import SmallDiskCluster, SmallDiskStoreCluster
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
 from zlayer_consensus.kv import Compare, Comparison, Delete, KeyValueService, Put, Target, Txn, encode
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
-
-from ._helpers import SmallDiskCluster, SmallDiskStoreCluster
 
 KEYS = 200
 SETTINGS: dict[str, Any] = {

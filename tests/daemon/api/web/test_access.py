@@ -14,7 +14,7 @@ from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, eventAsText
 from twisted.web.server import Site
 
-from tests.daemon.api._helpers import ALL, JSON, AccessTestCase, Page
+from tests.kits.web.access import ALL, JSON, AccessTestCase, Page
 from tests.kits.web.heads import head_for
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.rights import Principal, Right

@@ -6,7 +6,7 @@ from typing import Any
 from treq.testing import StubTreq
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.daemon.api._helpers import Page
+from tests.kits.web.access import Page
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus.raft import ChangeAddress

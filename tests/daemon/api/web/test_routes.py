@@ -12,9 +12,9 @@ from twisted.internet.address import IPv4Address
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
-from tests.daemon.api._helpers import ALL, AccessTestCase, Page
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.turns import turn
+from tests.kits.web.access import ALL, AccessTestCase, Page
 from tests.kits.web.heads import head_for
 from tests.kits.web.hosts import client_resource
 from tests.kits.web.site import ClosingTransport

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from itertools import chain
 
+from tests import DOCS
 from tests.kits.storage.snapshots import SnapshotTestCase
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus.kv import KeyValueMachine, Put, encode
@@ -13,8 +14,6 @@ from zlayer_consensus.raft import LogId, Member, Membership, SnapshotPoint
 from zlayer_consensus.storage import ApplyContext, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
-
-from ... import DOCS
 
 PAGE = DOCS / "internals" / "snapshot-format.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)

@@ -15,7 +15,6 @@ import pytest
 from click.testing import CliRunner, Result
 
 import zlayer_consensus as zc
-from tests.cli._releases import Seats
 from tests.kits.applications.depot import HOSTILE, Depot
 from tests.kits.applications.mailer import ATTEMPTS, Bare, Mailer
 from tests.kits.real_nodes.served_node import served
@@ -23,6 +22,8 @@ from tests.kits.system import free_ports
 from zlayer_consensus import kv
 from zlayer_consensus.cli import program
 from zlayer_consensus.sqlite._writer import Writer
+
+from ._releases import Seats
 
 
 def run(*arguments: object, code: int = 0, address: str = "") -> Result:

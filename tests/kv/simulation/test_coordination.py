@@ -5,13 +5,12 @@ from __future__ import annotations
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kv.simulation._coordination import scenario
 from zlayer_consensus.kv._client import _lease
 from zlayer_consensus.kv._state._history import History
 from zlayer_consensus.kv._state._leases import Leases
 from zlayer_consensus.testing.simulation._plans._plan import Fault, Plan
 from zlayer_consensus.testing.simulation._run import Outcome, run_plan
-
-from ._coordination import scenario
 
 PLAN = scenario.plan(9)
 """A short run with coordination."""

@@ -13,9 +13,9 @@ from click.testing import CliRunner, Result
 
 from tests.kits.cli import fingerprint
 from tests.kits.system import TWISTD, child_environment
+from tests.replicated.cli import _releases as releases
 from zlayer_consensus.cli import program
 
-from . import _releases as releases
 from ._releases import Jobs, Seats, name_of, write_data
 
 

@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tests.cli._releases import Jobs, Seats, write_data
 from tests.kits.cli import MEMBERSHIP, config, log_in, write
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.cli import program
 from zlayer_consensus.node._execution._replies import kept_result
 from zlayer_consensus.raft import Entry, EntryKind, Membership
 from zlayer_consensus.replicated import Evaluated, EvaluatedKind
+
+from ._releases import Jobs, Seats, write_data
 
 
 def run(*arguments: object, exit_code: int = 0) -> str:

@@ -17,7 +17,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv.etcd_wire import b64
-from tests.processes._helpers import Node
+from tests.kits.real_nodes.single_node import Node
 
 TIMEOUT = 60.0
 WATCHES = 2000

@@ -13,13 +13,12 @@ from uuid import uuid4
 import pytest
 
 import zlayer_consensus as zc
+from tests.replicated.simulation import _shop
 from zlayer_consensus.replicated._simulation._ledger import ClassLedger, Reading
 from zlayer_consensus.sqlite._writer import Writer
 from zlayer_consensus.testing.simulation import Scenario, SimulationFailed, simulate
 from zlayer_consensus.testing.simulation._checks._checker import Checker, Violation
 from zlayer_consensus.testing.simulation._run import Outcome, run_seed
-
-from . import _shop
 
 SEED = 4
 """A short run."""
