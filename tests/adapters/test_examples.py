@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from tests.kits.examples import example
-from tests.kits.kv.drivers import in_thread
 from tests.kits.real_nodes.deployment import TIMEOUT, Deployment, request, wait_for
+from tests.kits.threads import in_thread
 from tests.kits.web import browser
 from zlayer_consensus import blocking
 

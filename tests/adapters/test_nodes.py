@@ -24,10 +24,10 @@ from zope.interface import implementer
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
-from tests.kits.kv.drivers import in_thread
 from tests.kits.real_nodes.deployment import wait_for
 from tests.kits.system import child_environment, free_ports
-from zlayer_consensus import aio, blocking, errors, kv
+from tests.kits.threads import in_thread
+from zlayer_consensus import aio, blocking
 from zlayer_consensus._adapters import node as adapter
 from zlayer_consensus.errors import (
     AddressInUse,
@@ -402,26 +402,6 @@ def test_shutdown_before_the_start_ends_the_changes_and_prevents_the_start(tmp_p
     assert reading.result(TIMEOUT) == []
     with pytest.raises(RuntimeError, match="only once"):
         node.start()
-
-
-def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listener(tmp_path: Path) -> None:
-    async def main(node: blocking.Node) -> None:
-        async with aio.LocalClient(node) as other, other.lock("report") as lock:
-            assert (await other.txn([lock.guard], [kv.Put("key", "second")])).succeeded
-            assert [each.value async for each in other.scan("key")] == [b"second"]
-
-    with blocking.Node(1, members(), tmp_path, kv.APPLICATION) as node, blocking.LocalClient(node) as client:
-        with client.watch("key") as watch:
-            with client.lock("report") as lock:
-                assert client.txn([lock.guard], [kv.Put("key", "first")]).succeeded
-                assert client.leases() == [lock.lease.id]
-            asyncio.run(main(node))
-            assert [next(watch).kv.value for _ in range(2)] == [b"first", b"second"]
-        with pytest.raises(errors.DomainError, match="lease"):
-            client.put("key", "value", lease=7)
-        node.shutdown()
-        with pytest.raises(errors.ClientClosed):
-            client.get("key")
 
 
 def test_local_client_refuses_a_node_of_another_application(node: blocking.Node) -> None:

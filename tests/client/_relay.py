@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from tests.kits.kv.drivers import in_thread
+from tests.kits.threads import in_thread
 
 
 class Relay:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import hashlib
+import json
 import os
 import random
 import re
@@ -18,6 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import partial
 from importlib.util import find_spec
 from itertools import count
@@ -29,8 +31,9 @@ import pytest
 
 from tests import ROOT
 from tests.client._relay import Relay
-from tests.kits.kv.drivers import DRIVERS, Driven, in_thread
+from tests.kits.kv.drivers import DRIVERS, Driven
 from tests.kits.system import free_ports
+from tests.kits.threads import in_thread
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._calls import sessions
 from zlayer_consensus._http._resolver import Names
@@ -703,3 +706,50 @@ def test_watches_leases_locks_and_nodes_are_refused_with_greenlets(library: str)
                     print(str(error).split(",")[0])
     """
     assert run_patched(library, program) == f"{library} has replaced threads by greenlets\n" * 4
+
+
+_PROGRAM = """
+import json, sys
+from zlayer_consensus import InitialMember, blocking, kv
+peer, client, directory, tables = json.loads(sys.argv[1])
+with blocking.Node(1, [InitialMember(1, peer, client)], directory, kv.APPLICATION, **tables):
+    print("ready", flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextmanager
+def _node(directory: Path, **tables: Any) -> Iterator[str]:
+    peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
+    command = [sys.executable, "-c", _PROGRAM, json.dumps([peer, client, str(directory / "data"), tables])]
+    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert process.stdout is not None and process.stdout.readline() == "ready\n"
+            yield client
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def _plain_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with _node(tmp_path_factory.mktemp("plain")) as address:
+        yield address
+
+
+@pytest.fixture
+def node(_plain_node: str) -> str:
+    """The client address of a key-value store, which is empty."""
+    with blocking.KeyValueClient([_plain_node], timeout=60) as client:
+        client.delete_prefix("")
+    return _plain_node
+
+
+@pytest.fixture(scope="module")
+def secure_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, Path]]:
+    """The address of a store that needs client certificates, and the folder of its CA, with ``alice`` and ``bob``."""
+    directory = tmp_path_factory.mktemp("secure")
+    CertificateAuthority(str(directory)).issue({"server": ["127.0.0.1"]}, ["alice", "bob"])
+    files = {kind: str(directory / "server" / f"{kind}.pem") for kind in ("certificate", "key", "authority")}
+    clients = {"alice": {"certificate": "alice", "read": [""], "write": [""]}}
+    with _node(directory, tls={"client": files}, clients=clients) as address:
+        yield address, directory

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
-from zlayer_consensus import blocking, kv
-from zlayer_consensus.errors import ClientClosed
+from tests.kits.simulated_nodes.live_queries import cancel_a_wait, next_of
 from zlayer_consensus.testing import Cluster
 
 
@@ -39,17 +37,6 @@ class Mail(zc.Replicated):
 def cluster() -> Iterator[Cluster]:
     with Cluster(Mail, 1) as made:
         yield made
-
-
-async def next_of(results: AsyncIterator[Any]) -> Any:
-    return await anext(results)
-
-
-def cancel_a_wait(cluster: Cluster, results: AsyncIterator[Any]) -> None:
-    waiting = Deferred.fromCoroutine(next_of(results))
-    waiting.cancel()
-    with pytest.raises(CancelledError):
-        cluster.wait(waiting)
 
 
 @pytest.mark.parametrize("has_client", [False, True])
@@ -89,22 +76,3 @@ def test_watch_with_asyncio_has_one_reader_and_goes_on_after_a_cancelled_wait_un
         assert await anext(results, None) is None
 
     asyncio.run(run())
-
-
-def test_iterators_of_the_store_raise_after_a_cancelled_wait() -> None:
-    with Cluster(kv.APPLICATION, 1) as cluster:
-        client = kv.LocalClient(cluster.node())
-        for items in (client.scan(), client.election("e").observe(), aiter(client.watch("k"))):
-            cancel_a_wait(cluster, items)
-            with pytest.raises(RuntimeError, match="has ended with CancelledError"):
-                cluster.wait(next_of(items))
-        cluster.wait(client.close())
-
-
-def test_blocking_scan_raises_after_an_error_and_does_not_look_complete() -> None:
-    with blocking.KeyValueClient(["127.0.0.1:1"]) as client:
-        items = client.scan()
-    with pytest.raises(ClientClosed):
-        next(items)
-    with pytest.raises(RuntimeError, match="has ended with ClientClosed"):
-        next(items, None)

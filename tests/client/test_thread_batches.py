@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.kits.kv.drivers import in_thread
+from tests.kits.threads import in_thread
 from zlayer_consensus import blocking
 from zlayer_consensus._encoding.calls import RESULT, Reply, decode_calls, encode_frame
 from zlayer_consensus.client import BlockingDriver, _batches

@@ -15,11 +15,11 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.kits.kv.store_clients import ConnectionsTestCase
+from tests.kits.applications.queue_class import DURING_EVALUATION, Queue
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.simulated_nodes.node_cluster import log_lines
-from tests.replicated.node.test_waiting_queries import DURING_EVALUATION, Queue
+from tests.kits.web.connections import ConnectionsTestCase
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site

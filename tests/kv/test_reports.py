@@ -5,9 +5,9 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv.etcd_wire import EtcdCase
+from tests.kits.kv.hosts import store_host
 from tests.kits.kv.kv_model import Replica
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import store_host
 from zlayer_consensus import ConsensusConfig, Host, Status
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus.kv import Grant, KeepAlive, KeyValueMachine, Revoke, _reports

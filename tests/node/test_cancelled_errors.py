@@ -11,11 +11,9 @@ from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.simulated_nodes.classes import ClassTestCase
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster, failing_tasks
-from zlayer_consensus import Application, MemStateMachine, Query, Replicated, query
+from zlayer_consensus import Application, MemStateMachine, Query
 from zlayer_consensus.errors import CallFailed, ReplayDiverged, StorageCorrupt
-from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.storage import IStateDigest
 
 
@@ -30,21 +28,6 @@ class Digested(ChunkedMachine):
 @dataclass
 class Anything(Query[int]):
     pass
-
-
-@dataclass
-class InFields(Replicated):
-    @query
-    def ask(self) -> int:
-        raise CancelledError
-
-
-class InDatabase(ReplicatedDatabase):
-    migrations = {"first": "CREATE TABLE numbers (n INTEGER PRIMARY KEY)"}
-
-    @query
-    def ask(self) -> int:
-        raise CancelledError
 
 
 class TwistedCancellationTests(SynchronousTestCase):
@@ -106,15 +89,6 @@ class TwistedCancellationTests(SynchronousTestCase):
 
 class AsyncioCancellationTests(TwistedCancellationTests):
     error = asyncio.CancelledError
-
-
-class ClassTests(ClassTestCase):
-    def test_query_fails_its_callers(self) -> None:
-        cls: Any
-        for cls in (InFields, InDatabase):
-            node = self.start(cls, 1)
-            self.cluster.error(node.query(cls.ask()), CallFailed)
-            self.cluster.error(node.wait_until(cls.ask()), CallFailed)
 
 
 class OwnCancellationTests(SynchronousTestCase):

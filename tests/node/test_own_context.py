@@ -21,7 +21,6 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus.storage import ApplyContext, IStateDigest, IStateTimers, IStateVersions
-from zlayer_consensus.testing import Cluster
 
 TENANT = ContextVar("tenant", default="nobody")
 ON_ASYNCIO = """
@@ -114,17 +113,6 @@ class Recording(ChunkedMachine):
         self.record("restore")
 
 
-@dataclass
-class Tenants(zc.Replicated):
-    @zc.command
-    def write(self) -> str:
-        return TENANT.get()
-
-    @zc.query
-    def read(self) -> str:
-        return TENANT.get()
-
-
 class OwnContextTests(SynchronousTestCase):
     def test_functions_of_the_application_see_neither_the_callers_context_nor_each_others(self) -> None:
         seen: dict[str, set[tuple[str, str]]] = defaultdict(set)
@@ -178,11 +166,6 @@ class OwnContextTests(SynchronousTestCase):
         with decimal.localcontext(prec=3):
             node = cluster.bootstrap(1)
         self.assertEqual(cluster.result(node.propose("divide")), "0.333")
-
-    def test_methods_of_a_class_see_no_context_variables(self) -> None:
-        self.addCleanup(TENANT.reset, TENANT.set("anna"))
-        with Cluster(Tenants) as cluster:
-            self.assertEqual((cluster.propose(Tenants.write()), cluster.query(Tenants.read())), ("nobody", "nobody"))
 
     @pytest.mark.slow
     def test_members_on_the_asyncio_reactor_round_alike_while_another_task_rounds_up(self) -> None:

@@ -20,10 +20,10 @@ import pytest
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.kits.kv.store_clients import ConnectionsTestCase
 from tests.kits.mutations import Mutation
 from tests.kits.simulated_nodes.classes import ClassTestCase
 from tests.kits.simulated_nodes.live_queries import Follower
+from tests.kits.web.connections import ConnectionsTestCase
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus._http import SiteLimits, limited_site
 from zlayer_consensus.client import ApplicationClient

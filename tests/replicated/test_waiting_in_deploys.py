@@ -7,9 +7,9 @@ from itertools import cycle
 from typing import Any
 
 import zlayer_consensus as zc
-from tests.kits.kv.store_clients import ConnectionsTestCase
 from tests.kits.simulated_nodes.deploys import Account, DeployTestCase, Fields, release
 from tests.kits.simulated_nodes.live_queries import Follower
+from tests.kits.web.connections import ConnectionsTestCase
 from zlayer_consensus.client import ApplicationClient, _calls
 from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.errors import DeadlineExceeded

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import zlayer_consensus as zc
-from tests.daemon.api.test_host import HostTestCase
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import free_ports, wait_for
+from tests.kits.web.access import HostTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus.errors import MemberUnfit
 from zlayer_consensus.sqlite import ReplicatedDatabase

@@ -66,24 +66,6 @@ def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: 
         second.status()
 
 
-class Migrated(Counter, name="Counter"):
-    migrations = {"nothing": lambda data: None}
-
-
-@pytest.mark.parametrize("caller", ["follower", "client"])
-def test_repeated_call_that_times_out_names_its_timeout_and_not_that_of_its_last_attempt(
-    cluster: Cluster[Counter], caller: str
-) -> None:
-    cluster.restart(1, Migrated)
-    cluster.advance(5)
-    cluster.crash(1)  # commands now wait for the only member that has the migration
-    follower = 2 if cluster.wait_for_leader() == 3 else 3
-    calls = cluster.client() if caller == "client" else cluster.at(follower)
-    with pytest.raises(errors.DeadlineExceeded) as raised:
-        calls.propose(Counter.add(), timeout=10)
-    assert raised.value.seconds == pytest.approx(10, abs=0.1)
-
-
 @pytest.mark.parametrize(
     ("error", "status", "code"),
     [

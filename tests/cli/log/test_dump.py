@@ -28,7 +28,6 @@ from tests.kits.cli import (
     write,
 )
 from tests.kits.storage.log_store import result
-from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind, HardState, LogId, LogWrite
 
 
@@ -56,30 +55,6 @@ class DumpTests(CliTestCase):
             write(log, Entry.make(4, 1, EntryKind.TIMER, elapsed_ms=9000))
         [entry] = self.of_kind("entry", "dump", self.data, "--type", "timer")
         self.assertEqual((4, "timer", 9000), (entry["index"], entry["type"], entry["elapsed_ms"]))
-
-    def test_entry_is_shown_with_all_its_fields(self) -> None:
-        make_log(self.data, 5)
-        [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
-        record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
-        options = {"lease": "0", "prev_kv": False, "ignore_value": False, "ignore_lease": False}
-        payload = {"type": "Put", "key": {"utf8": "key-4"}, "value": {"utf8": "value-4"}, **options}
-        self.assertEqual(
-            {
-                "kind": "entry",
-                "file": f"wal/{segments(self.data)[0].name}",
-                "offset": record.position,
-                "index": 4,
-                "term": 1,
-                "type": "command",
-                "time_ms": 1_700_000_000_004,
-                "elapsed_ms": 4,
-                "session": 2,
-                "sequence": 4,
-                "payload_bytes": len(put(4).payload),
-                "payload": payload,
-            },
-            entry,
-        )
 
     def test_truncations_purges_and_resets_are_shown_in_order(self) -> None:
         with log_in(self.data) as log:
@@ -189,20 +164,6 @@ class DumpTests(CliTestCase):
         self.assertIn("value-4", self.run_log("dump", self.data, "--payload", "decoded").output)
         self.assertIn("value-4", self.run_log("dump", self.data, "--application", "kv").output)
         self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
-
-    def test_dump_masks_lease_commands_by_default_and_decodes_them_on_request(self) -> None:
-        compare = tuple(Compare(b"key", target, Comparison.EQUAL, 7) for target in (Target.LEASE, Target.VERSION))
-        nested = Txn(compare, (Txn(success=(Put(b"key", b"secret", lease=7),)),))
-        commands: tuple[Any, ...] = (AsClient("anna", Grant(30)), KeepAlive(7), nested)
-        with log_in(self.data) as log:
-            write(log, *(Entry.make(n, 1, EntryKind.COMMAND, encode(each), 5) for n, each in enumerate(commands, 1)))
-        masked = self.run_log("dump", self.data).output
-        self.assertNotRegex(masked, "anna|secret")
-        grant, keep_alive, txn = (e["payload"] for e in self.of_kind("entry", "dump", self.data, "--application", "kv"))
-        self.assertEqual((grant["name"], grant["command"]), ("anna", {"type": "Grant", "ttl": 30, "lease": "0"}))
-        self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": "7"})
-        self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
-        self.assertEqual([each["operand"] for each in txn["compare"]], ["7", 7])
 
     def test_control_characters_in_payloads_are_escaped(self) -> None:
         """Data from a client must not control the operator's terminal (A-34)."""

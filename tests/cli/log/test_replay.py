@@ -19,7 +19,6 @@ from tests.kits.applications.library import Lend, Return
 from tests.kits.cli import flip, records, segments
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
-from zlayer_consensus import kv
 from zlayer_consensus.cli._log._replay import _values
 from zlayer_consensus.cli._output import plain
 from zlayer_consensus.errors import SessionSequenceReused
@@ -96,11 +95,6 @@ class OutcomeTests(ReplayTestCase):
         self.lend()
         library.CALLS.append(interrupt)
         self.assertNotIn("failed", self.replay(exit_code=130).output)
-
-    def test_key_value_store_is_replayed(self) -> None:
-        self.start(kv.APPLICATION)
-        self.cluster.result(self.node.propose(kv.encode(kv.Put("colour", "red"))))
-        self.assertIn("colour", self.run_log("replay", self.data, "--application", "kv").stdout)
 
     def test_dump_refuses_the_option_changes_and_names_the_replay(self) -> None:
         self.start()

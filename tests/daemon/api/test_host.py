@@ -4,61 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Any
 
 from prometheus_client.core import GaugeMetricFamily
-from treq.testing import StubTreq
 from twisted.logger import LogLevel
 
 import zlayer_consensus as zc
 from tests.kits.examples import example
-from tests.kits.web.access import ALL, JSON, AccessTestCase
-from tests.kits.web.hosts import host_of
-from zlayer_consensus import kv
+from tests.kits.web.access import ALL, NOTES, HostTestCase, Notes
 from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, RequestKind, Right
-from zlayer_consensus.daemon._api._monitoring._status import find_problems
-from zlayer_consensus.daemon._api._resource import client_resource
 from zlayer_consensus.errors import ExitCode
 from zlayer_consensus.node import DetectedProblem, ProblemKind
-from zlayer_consensus.testing import Cluster
 
-NOTES, Notes = example("notes").notes, example("notes").Notes
 OPEN = Policy(None)
 
 
 def hello(request: HttpRequest) -> HttpResponse:
     return HttpResponse.of_json([request.principal.name, request.method, request.segments[-1].decode()])
-
-
-class HostTestCase(AccessTestCase):
-    def start(self, application: zc.Application, **settings: Any) -> None:
-        self.add("writer", read=ALL, write=ALL)
-        self.add("monitor")
-        config = zc.ConsensusConfig(**settings)
-        self.cluster = cluster = Cluster(application, config=config)
-        self.addCleanup(cluster.close)
-        self.serve(cluster.wait_for_leader() % 3 + 1, application, config)
-
-    def serve(self, node_id: int, application: zc.Application, config: zc.ConsensusConfig) -> None:
-        node = self.cluster.node(node_id)
-        self.host = host_of(node, application, self.cluster.clock, config=config, clients=self.clients)
-        node.serving.add_check(partial(find_problems, self.host.listener.components))
-        self.http: Any = StubTreq(client_resource(self.host))
-
-    def start_with(self, setup: Callable[[zc.Host], None]) -> None:
-        self.start(NOTES.replace(setup=setup))
-
-    def send(self, method: str, path: str, name: str = "writer", body: bytes = b"") -> tuple[int, bytes]:
-        headers = {"Authorization": f"Bearer {self.token(name)}", "Content-Type": JSON}
-        pending = self.http.request(method, f"http://127.0.0.1{path}", data=body, headers=headers)
-        self.cluster.advance(1.5)  # longer than metrics are cached
-        self.http.flush()
-        response = self.successResultOf(pending)
-        return response.code, self.successResultOf(response.content())
-
-    def json(self, method: str, path: str, name: str = "writer", body: bytes = b"") -> Any:
-        return json.loads(self.send(method, path, name, body)[1])
 
 
 class ExampleTests(HostTestCase):
@@ -246,15 +208,3 @@ class UnusedArgumentTests(HostTestCase):
         wrong: list[Any] = [("read",), (None, 1000)]
         for arguments in wrong:
             self.assertRaises(TypeError, Policy, *arguments)
-
-    def test_check_of_clients_is_refused_for_the_store_which_would_never_call_it(self) -> None:
-        def deny(client: str, command: object) -> None:
-            raise zc.DomainError("denied", "no")
-
-        for make in (partial(zc.Application, kv.KeyValueMachine, types=kv.TYPES), kv.APPLICATION.replace):
-            self.assertIn("would never be called", str(self.assertRaises(TypeError, make, check_client=deny)))
-            self.assertIn("would never be called", str(self.assertRaises(TypeError, make, frees_space=bool)))
-
-    def test_own_handler_of_calls_is_refused_if_it_would_bypass_the_declared_ones(self) -> None:
-        application = kv.APPLICATION.replace(types=zc.declare_raft_types(bytes, client_commands=bytes))
-        self.assertIn("served already", str(self.assertRaises(ValueError, self.start, application)))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -12,6 +11,7 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
+from tests.kits.threads import in_thread
 from zlayer_consensus import aio, blocking, kv
 from zlayer_consensus._adapters.reactor import private_reactor
 
@@ -70,21 +70,6 @@ def twisted_client(driver: str, reactor: Any, addresses: Sequence[str], **option
         return kv.KeyValueClient(reactor, addresses, **options)
     client: Any = WithDeferreds(reactor, Driven(driver, addresses, **options))
     return client  # type: ignore[no-any-return]
-
-
-def in_thread(function: Callable[[], Any]) -> Future[Any]:
-    """Call a function in a new thread."""
-    future: Future[Any] = Future()
-    future.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            future.set_result(function())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
 
 
 _loops: list[asyncio.AbstractEventLoop] = []

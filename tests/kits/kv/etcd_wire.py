@@ -15,8 +15,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 from tests.kits.config_files import BOOTSTRAP, parse
+from tests.kits.kv.hosts import store_host
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
-from tests.kits.web.hosts import store_host
 from zlayer_consensus import Host
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._config.clients import Clients

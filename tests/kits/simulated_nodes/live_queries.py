@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Any
 
-from twisted.internet.defer import Deferred
+import pytest
+from twisted.internet.defer import CancelledError, Deferred
+
+from zlayer_consensus.testing import Cluster
 
 
 class Follower:
@@ -22,3 +25,14 @@ class Follower:
                 self.results.append(each)
         except Exception as error:
             self.error = error
+
+
+async def next_of(results: AsyncIterator[Any]) -> Any:
+    return await anext(results)
+
+
+def cancel_a_wait(cluster: Cluster, results: AsyncIterator[Any]) -> None:
+    waiting = Deferred.fromCoroutine(next_of(results))
+    waiting.cancel()
+    with pytest.raises(CancelledError):
+        cluster.wait(waiting)

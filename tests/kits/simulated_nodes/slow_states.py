@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, cast
 
-from twisted.internet.task import Clock
+from twisted.internet.task import Clock, deferLater
 
 from tests.kits.turns import turn
 from zlayer_consensus._encoding.typed import Capture
@@ -68,3 +68,13 @@ def run_by_turns(clock: Clock, condition: Any) -> None:
         clock.rightNow += 0.001
         turn(clock)
     raise AssertionError(f"the condition never became true: {condition}")
+
+
+def slowly(machine: Any, clock: Any, seconds: float, started: list[float]) -> Any:
+    """Return a method ``snapshot`` that waits before its first chunk."""
+
+    def snapshot(version: int, original: Any = machine.snapshot) -> Iterator[Any]:
+        started.append(clock.seconds())
+        return iter([deferLater(clock, seconds), *original(version)])
+
+    return snapshot

@@ -13,9 +13,10 @@ from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import TimeBudget
 from zlayer_consensus.daemon._api import _resource
 from zlayer_consensus.daemon._api._host import Listener, make_host
+from zlayer_consensus.daemon._api._monitoring import _status
 from zlayer_consensus.daemon._api._monitoring._components import Components
-from zlayer_consensus.kv import APPLICATION, KeyValueMachine, KeyValueService
-from zlayer_consensus.kv._setup import set_up
+from zlayer_consensus.kv import APPLICATION, KeyValueMachine
+from zlayer_consensus.status import Problem, Status
 
 
 def host_of(
@@ -37,13 +38,6 @@ def host_of(
     return make_host(application, node, budget or TimeBudget(clock), listener)
 
 
-def store_host(node: ConsensusNode, *arguments: Any, **options: Any) -> tuple[Host, KeyValueService]:
-    """Return the host of a node that runs the store, and the service behind its routes."""
-    stores: list[KeyValueService] = []
-    application = APPLICATION.replace(setup=lambda host: stores.append(set_up(host)))
-    return host_of(node, application, *arguments, **options), stores[0]
-
-
 def client_resource(
     node: ConsensusNode, machine: object, *arguments: Any, pages: IResource | None = None, **options: Any
 ) -> _resource.ClientResource:
@@ -53,3 +47,8 @@ def client_resource(
     )
     host = host_of(node, application, *arguments, **options)
     return _resource.client_resource(host, pages, host.listener.components.history)
+
+
+def problems(**components: Any) -> list[Problem]:
+    status = Status(node_id=1, name="anna", role="leader")
+    return [each.problem() for each in _status.find_problems(Components(**components), status)]

@@ -10,10 +10,7 @@ from typing import Any
 
 import pytest
 
-import zlayer_consensus as zc
 from tests.kits.network.pki import issue, write
-from tests.kits.real_nodes.served_node import served
-from tests.kits.simulated_nodes.classes import Ledger
 from zlayer_consensus import aio, blocking
 from zlayer_consensus.tls import ClientTls
 
@@ -38,26 +35,6 @@ def test_client_for_asyncio_can_be_pickled(address: str) -> None:
                 assert (await copy.put("key", "2")).revision == first.revision + 1
 
     asyncio.run(run())
-
-
-def add(state: list[int], number: int) -> int:
-    state.append(number)
-    return sum(state)
-
-
-@pytest.mark.parametrize("is_class", [True, False])
-def test_copy_of_an_application_client_has_a_session_of_its_own(is_class: bool) -> None:
-    types = zc.declare_raft_types(int, int, client_commands=int)
-    application: Any = (
-        zc.Application(Ledger, check_client=lambda _client, _command: None)
-        if is_class
-        else zc.Application(lambda: zc.FunctionStateMachine([], add), types=types)
-    )
-    call: Any = Ledger.add(1) if is_class else 1
-    with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
-        assert client.propose(call) == 1
-        with copied(client.at(address)) as copy:
-            assert [each.propose(call) for each in (copy, client)] == [2, 3]
 
 
 def test_copy_has_the_credentials_and_follows_the_token_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

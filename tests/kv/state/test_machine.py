@@ -43,7 +43,7 @@ from zlayer_consensus.kv import (
 from zlayer_consensus.kv._commands import frees_space
 from zlayer_consensus.kv._model import MAX_DELETED_KEYS, MAX_KEY_BYTES, MAX_TXN_OPERATIONS
 from zlayer_consensus.kv._state._machine import Page
-from zlayer_consensus.storage import ApplyContext, IStateMachine
+from zlayer_consensus.storage import ApplyContext, IStateMachine, IStopsIfDiverged
 from zlayer_consensus.testing import StateMachineContract
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 from zlayer_consensus.testing.crashes._logs import outcome
@@ -496,3 +496,8 @@ class ContractTests(StateMachineContract, SynchronousTestCase):
             Delete(b"key 1", b"key 2"),
         ]
         return [*puts, *map(encode, rest)]
+
+
+class DigestSupportTests(SynchronousTestCase):
+    def test_key_value_store_provides_digests_and_stops_if_diverged(self) -> None:
+        self.assertTrue(verifyObject(IStopsIfDiverged, KeyValueMachine()))

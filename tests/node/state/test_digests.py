@@ -9,7 +9,6 @@ from unittest.mock import Mock
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer, implementer_only
-from zope.interface.verify import verifyObject
 
 from tests.kits.simulated_nodes.node_cluster import (
     ChunkedMachine,
@@ -22,7 +21,6 @@ from tests.kits.simulated_nodes.node_cluster import (
     propose_all,
 )
 from zlayer_consensus.errors import StateDiverged
-from zlayer_consensus.kv import KeyValueMachine
 from zlayer_consensus.network import MAX_DIGESTS, DigestAt, DigestReply, DigestRequest
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._state._digest_comparison import FAILED, describe_difference, majority_digests
@@ -521,6 +519,3 @@ class DigestSupportTests(DigestCase):
         cluster.run(25.0)
         self.assertEqual(self.asked, [])
         self.assertEqual(leader.metrics().digest.index, 0)  # type: ignore[union-attr]
-
-    def test_key_value_store_provides_digests_and_stops_if_diverged(self) -> None:
-        self.assertTrue(verifyObject(IStopsIfDiverged, KeyValueMachine()))

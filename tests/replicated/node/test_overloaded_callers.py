@@ -14,9 +14,9 @@ import pytest
 from twisted.internet.defer import Deferred, fail, gatherResults, succeed
 
 import zlayer_consensus as zc
-from tests.kits.kv.store_clients import ConnectionsTestCase
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
+from tests.kits.web.connections import ConnectionsTestCase
 from zlayer_consensus.client import ApplicationClient, _caller
 from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, Overloaded
 from zlayer_consensus.network import OutcomesReply, OutcomesRequest

@@ -11,38 +11,13 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 import zlayer_consensus as zc
+from tests.kits.applications.queue_class import DURING_EVALUATION, Queue
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.live_queries import Follower
 from zlayer_consensus._calls.read_sets import ANY_WRITE, LiveResult, ReadSet
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
-
-DURING_EVALUATION: list[Any] = []
-
-
-@dataclass
-class Queue(zc.Replicated):
-    jobs: list[str] = field(default_factory=list)
-
-    @zc.command
-    def put(self, jobs: list[str], after: float = 0) -> None:
-        if after:
-            self.timers.set(Queue.put(jobs), after=after)
-        else:
-            self.jobs = jobs
-
-    @zc.query
-    def is_none_of(self, unwanted: list[list[str]]) -> bool:
-        return self.jobs not in unwanted
-
-    @zc.query
-    def matching(self, prefix: str = "") -> list[str]:
-        for each in DURING_EVALUATION:
-            each()
-        if "closed" in self.jobs:
-            raise zc.DomainError("closed", "the queue is closed")
-        return [each for each in self.jobs if each[0] and each.startswith(prefix)]
 
 
 class WaitingTests(ClassTestCase):

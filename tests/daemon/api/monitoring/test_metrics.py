@@ -21,9 +21,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
 from tests.kits.config_files import BOOTSTRAP, parse
+from tests.kits.kv.hosts import store_host
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import store_host
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._http._api import ApiError

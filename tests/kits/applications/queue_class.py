@@ -1,0 +1,34 @@
+"""A queue of jobs as a class."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import zlayer_consensus as zc
+
+DURING_EVALUATION: list[Any] = []
+
+
+@dataclass
+class Queue(zc.Replicated):
+    jobs: list[str] = field(default_factory=list)
+
+    @zc.command
+    def put(self, jobs: list[str], after: float = 0) -> None:
+        if after:
+            self.timers.set(Queue.put(jobs), after=after)
+        else:
+            self.jobs = jobs
+
+    @zc.query
+    def is_none_of(self, unwanted: list[list[str]]) -> bool:
+        return self.jobs not in unwanted
+
+    @zc.query
+    def matching(self, prefix: str = "") -> list[str]:
+        for each in DURING_EVALUATION:
+            each()
+        if "closed" in self.jobs:
+            raise zc.DomainError("closed", "the queue is closed")
+        return [each for each in self.jobs if each[0] and each.startswith(prefix)]

@@ -1,0 +1,33 @@
+"""The store's clients for an embedded node of ``blocking`` or ``aio``."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.system import free_ports
+from zlayer_consensus import aio, blocking, errors, kv
+
+
+def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listener(tmp_path: Path) -> None:
+    async def main(node: blocking.Node) -> None:
+        async with aio.LocalClient(node) as other, other.lock("report") as lock:
+            assert (await other.txn([lock.guard], [kv.Put("key", "second")])).succeeded
+            assert [each.value async for each in other.scan("key")] == [b"second"]
+
+    members = [zc.InitialMember(1, f"127.0.0.1:{free_ports(1)[0]}")]
+    with blocking.Node(1, members, tmp_path, kv.APPLICATION) as node, blocking.LocalClient(node) as client:
+        with client.watch("key") as watch:
+            with client.lock("report") as lock:
+                assert client.txn([lock.guard], [kv.Put("key", "first")]).succeeded
+                assert client.leases() == [lock.lease.id]
+            asyncio.run(main(node))
+            assert [next(watch).kv.value for _ in range(2)] == [b"first", b"second"]
+        with pytest.raises(errors.DomainError, match="lease"):
+            client.put("key", "value", lease=7)
+        node.shutdown()
+        with pytest.raises(errors.ClientClosed):
+            client.get("key")

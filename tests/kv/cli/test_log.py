@@ -1,0 +1,66 @@
+"""``zconsensus log`` decodes the commands of the store."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.kits.cli import (
+    CliTestCase,
+    log_in,
+    make_log,
+    put,
+    records,
+    segments,
+    write,
+)
+from tests.kits.simulated_nodes.real_files import LibraryTestCase
+from zlayer_consensus import kv
+from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
+from zlayer_consensus.raft import Entry, EntryKind
+
+
+class DumpTests(CliTestCase):
+    def test_entry_is_shown_with_all_its_fields(self) -> None:
+        make_log(self.data, 5)
+        [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
+        record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
+        options = {"lease": "0", "prev_kv": False, "ignore_value": False, "ignore_lease": False}
+        payload = {"type": "Put", "key": {"utf8": "key-4"}, "value": {"utf8": "value-4"}, **options}
+        self.assertEqual(
+            {
+                "kind": "entry",
+                "file": f"wal/{segments(self.data)[0].name}",
+                "offset": record.position,
+                "index": 4,
+                "term": 1,
+                "type": "command",
+                "time_ms": 1_700_000_000_004,
+                "elapsed_ms": 4,
+                "session": 2,
+                "sequence": 4,
+                "payload_bytes": len(put(4).payload),
+                "payload": payload,
+            },
+            entry,
+        )
+
+    def test_dump_masks_lease_commands_by_default_and_decodes_them_on_request(self) -> None:
+        compare = tuple(Compare(b"key", target, Comparison.EQUAL, 7) for target in (Target.LEASE, Target.VERSION))
+        nested = Txn(compare, (Txn(success=(Put(b"key", b"secret", lease=7),)),))
+        commands: tuple[Any, ...] = (AsClient("anna", Grant(30)), KeepAlive(7), nested)
+        with log_in(self.data) as log:
+            write(log, *(Entry.make(n, 1, EntryKind.COMMAND, encode(each), 5) for n, each in enumerate(commands, 1)))
+        masked = self.run_log("dump", self.data).output
+        self.assertNotRegex(masked, "anna|secret")
+        grant, keep_alive, txn = (e["payload"] for e in self.of_kind("entry", "dump", self.data, "--application", "kv"))
+        self.assertEqual((grant["name"], grant["command"]), ("anna", {"type": "Grant", "ttl": 30, "lease": "0"}))
+        self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": "7"})
+        self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
+        self.assertEqual([each["operand"] for each in txn["compare"]], ["7", 7])
+
+
+class ReplayTests(LibraryTestCase):
+    def test_key_value_store_is_replayed(self) -> None:
+        self.start(kv.APPLICATION)
+        self.cluster.result(self.node.propose(kv.encode(kv.Put("colour", "red"))))
+        self.assertIn("colour", self.run_log("replay", self.data, "--application", "kv").stdout)
