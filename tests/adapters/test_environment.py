@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.applications.counter import COUNTER, Add
 from tests.kits.real_nodes.deployment import TIMEOUT, wait_for
-from tests.kits.simulated_nodes.classes import Counter
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import aio, blocking
 from zlayer_consensus.errors import ExitCode, RequestRefused
@@ -64,7 +64,7 @@ def key(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def refusal() -> zc.ConfigError:
     with pytest.raises(zc.ConfigError) as raised:
-        blocking.Node.from_environment(Counter).start()
+        blocking.Node.from_environment(COUNTER).start()
     return raised.value
 
 
@@ -77,16 +77,16 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
 def test_file_is_read_at_the_start_and_variables_take_precedence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node = aio.Node.from_environment(Counter)
+    node = aio.Node.from_environment(COUNTER)
     (tmp_path / "etc").mkdir()
     (tmp_path / "etc" / "node.toml").write_text(
-        f'[node]\ndata_dir = "other"\napplication = "{__name__}:Counter"\n[log]\n'
+        f'[node]\ndata_dir = "other"\napplication = "{__name__}:COUNTER"\n[log]\n'
     )
     monkeypatch.setenv("ZCONSENSUS_CONFIG", "etc/node.toml")
 
     async def add() -> int:
         async with node:
-            return await node.propose(Counter.add())
+            return await node.propose(Add())
 
     assert asyncio.run(add()) == 1
     assert sorted(os.listdir(tmp_path / "etc")) == ["data", "node.toml"]
@@ -112,14 +112,14 @@ def test_node_and_client_use_secrets_from_variables_and_do_not_show_them(
     key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
-    with blocking.Node.from_environment(Counter):
+    with blocking.Node.from_environment(COUNTER):
         monkeypatch.setenv("ZCONSENSUS_CONFIG", os.devnull)
-        with blocking.ApplicationClient(Counter) as client:
-            assert client.propose(Counter.add()) == 1
+        with blocking.ApplicationClient(COUNTER) as client:
+            assert client.propose(Add()) == 1
             shown = repr(client.status())
         monkeypatch.setenv("ZCONSENSUS_TOKEN", "another-token-than-that")
-        with blocking.ApplicationClient(Counter) as client, pytest.raises(RequestRefused):
-            client.propose(Counter.add())
+        with blocking.ApplicationClient(COUNTER) as client, pytest.raises(RequestRefused):
+            client.propose(Add())
     assert "ZCONSENSUS_TLS__PEER__KEY" in caplog.text
     assert TOKEN not in shown + caplog.text
     assert key.split()[3] not in shown + caplog.text

@@ -404,11 +404,6 @@ def test_shutdown_before_the_start_ends_the_changes_and_prevents_the_start(tmp_p
         node.start()
 
 
-def test_local_client_refuses_a_node_of_another_application(node: blocking.Node) -> None:
-    with pytest.raises(TypeError, match="key-value store"):
-        blocking.LocalClient(node)
-
-
 def test_aio_node_copies_commands_and_loses_no_change_on_cancelled_read(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Node(1, members(), tmp_path, ITEMS) as node:

@@ -2,19 +2,8 @@
 
 from __future__ import annotations
 
-import pickle
-from typing import Any
-
-import pytest
-
 import zlayer_consensus as zc
-from tests.kits.real_nodes.served_node import served
-from tests.kits.simulated_nodes.classes import Ledger
-from zlayer_consensus import blocking
-
-
-def copied(client: Any) -> Any:
-    return pickle.loads(pickle.dumps(client))
+from tests.kits.cases.pickling import assert_copy_has_a_session_of_its_own
 
 
 def add(state: list[int], number: int) -> int:
@@ -22,16 +11,7 @@ def add(state: list[int], number: int) -> int:
     return sum(state)
 
 
-@pytest.mark.parametrize("is_class", [True, False])
-def test_copy_of_an_application_client_has_a_session_of_its_own(is_class: bool) -> None:
+def test_copy_of_an_application_client_has_a_session_of_its_own() -> None:
     types = zc.declare_raft_types(int, int, client_commands=int)
-    application: Any = (
-        zc.Application(Ledger, check_client=lambda _client, _command: None)
-        if is_class
-        else zc.Application(lambda: zc.FunctionStateMachine([], add), types=types)
-    )
-    call: Any = Ledger.add(1) if is_class else 1
-    with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
-        assert client.propose(call) == 1
-        with copied(client.at(address)) as copy:
-            assert [each.propose(call) for each in (copy, client)] == [2, 3]
+    application = zc.Application(lambda: zc.FunctionStateMachine([], add), types=types)
+    assert_copy_has_a_session_of_its_own(application, 1)

@@ -9,7 +9,8 @@ from typing import Any
 import cbor2
 from twisted.internet.defer import Deferred
 
-from tests.kits.web.fake_cluster import ONE, TWO, ClientTestCase
+from tests.kits.kv.fake_cluster import StoreClientTestCase
+from tests.kits.web.fake_cluster import ONE, TWO
 from zlayer_consensus._encoding import calls
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame, take_frames
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused
@@ -51,7 +52,7 @@ def error_body(code: str, **attributes: object) -> bytes:
     return json.dumps({"code": code, "message": "text", "attributes": attributes}).encode()
 
 
-class BrokenServerTests(ClientTestCase):
+class BrokenServerTests(StoreClientTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.client = self.make(ONE, discover=False, timeout=0.05)  # time for one attempt

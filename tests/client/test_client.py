@@ -11,7 +11,8 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
-from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO, ClientTestCase
+from tests.kits.kv.fake_cluster import StoreClientTestCase
+from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO
 from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,
@@ -33,7 +34,7 @@ from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.status import LogPosition
 
 
-class AdministrationTests(ClientTestCase):
+class AdministrationTests(StoreClientTestCase):
     """Tests for the calls that report status, change the membership and transfer leadership."""
 
     def test_client_pinned_to_one_member_sends_requests_only_there(self) -> None:
@@ -85,7 +86,7 @@ class AdministrationTests(ClientTestCase):
         self.assertEqual((error.target, error.reason), (3, "it lags behind"))
 
 
-class FailOverTests(ClientTestCase):
+class FailOverTests(StoreClientTestCase):
     def test_client_given_only_a_follower_switches_to_the_leader_once_it_is_reachable(self) -> None:
         self.node.leader_id = 2
         client = self.make(THREE)
@@ -235,7 +236,7 @@ class FailOverTests(ClientTestCase):
         self.assertIn("does the node expect TLS?", str(self.error(ClusterUnreachable, client.get(b"a"), 10)))
 
 
-class OtherClusterTests(ClientTestCase):
+class OtherClusterTests(StoreClientTestCase):
     """The members advertise addresses at which the client reaches a different cluster."""
 
     def setUp(self) -> None:
@@ -312,7 +313,7 @@ class OtherClusterTests(ClientTestCase):
         self.assertEqual([self.result(each) for each in calls], [None] * 50)
 
 
-class SlowClusterTests(ClientTestCase):
+class SlowClusterTests(StoreClientTestCase):
     def slow_down(self, seconds: float) -> None:
         """Makes each entry take ``seconds``. A node gives up at the request's timeout, by default after 5 s."""
 
@@ -353,7 +354,7 @@ class SlowClusterTests(ClientTestCase):
         self.assertEqual(self.result(self.client.transfer_leadership(2, timeout=3600)), 2)
 
 
-class CloseTests(ClientTestCase):
+class CloseTests(StoreClientTestCase):
     def close(self) -> None:
         closing = self.client.close()
         self.clock.advance(0)
@@ -387,7 +388,7 @@ class CloseTests(ClientTestCase):
         self.close()
 
 
-class SessionTests(ClientTestCase):
+class SessionTests(StoreClientTestCase):
     @pytest.mark.slow
     def test_writes_queued_during_session_registration_are_all_applied(self) -> None:
         self.node.hold = True

@@ -23,7 +23,7 @@ from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._drivers._driver import Exchange, Request
 from zlayer_consensus.client._drivers._treq import TreqDriver
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
-from zlayer_consensus.kv import KeyValue, KeyValueClient, PutResult, RangeResult, Result
+from zlayer_consensus.kv import APPLICATION, KeyValue, KeyValueClient, PutResult, RangeResult, Result
 from zlayer_consensus.kv._commands import dump_result
 
 reactor: Any = _reactor
@@ -135,7 +135,7 @@ class DroppedConnectionTests(TestCase):
     timeout = 30
 
     def relay_to(self, node: FakeNode) -> Relay:
-        port = reactor.listenTCP(0, Site(client_resource(node, node.machine), timeout=None), interface="127.0.0.1")
+        port = reactor.listenTCP(0, Site(client_resource(node, node.application), timeout=None), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         relay = Relay(reactor, f"127.0.0.1:{port.getHost().port}")
         self.addCleanup(deferLater, reactor, 0.01)  # for the server's side of the connections
@@ -143,7 +143,7 @@ class DroppedConnectionTests(TestCase):
         return relay
 
     async def test_one_timeout_discards_all_idle_connections_to_the_member(self) -> None:
-        relay, clock = self.relay_to(FakeNode()), Clock()
+        relay, clock = self.relay_to(FakeNode(APPLICATION)), Clock()
         client = KeyValueClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
         await gatherResults([client.put(b"a", bytes(BATCH_BYTES)) for _ in range(20)])
@@ -158,7 +158,7 @@ class DroppedConnectionTests(TestCase):
         A NAT may drop all connections at once. If the client kept them, a call would wait on each in turn, with a
         doubled timeout, and fail.
         """
-        node, clock = FakeNode(), Clock()
+        node, clock = FakeNode(APPLICATION), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
         client = KeyValueClient(reactor, [each.address for each in relays], discover=False, clock=clock)
         self.addCleanup(client.close)

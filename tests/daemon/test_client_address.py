@@ -50,7 +50,7 @@ class ClientAddressCheckTests(SynchronousTestCase):
         token = clients.issue_token(Principal("this node", {}))
         incarnation = node.metrics().incarnation
         for expected, problem in ((incarnation, ""), ("bb", "node 1 responds there")):
-            agent: Any = RequestTraversalAgent(client_resource(node, node.machine, Clock(), clients=clients))
+            agent: Any = RequestTraversalAgent(client_resource(node, node.application, Clock(), clients=clients))
             with capturedLogs() as logs:
                 checking = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", expected, Clock(), token))
                 agent.flush()

@@ -18,9 +18,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
 from tests.kits.examples import EXAMPLES, PROGRAMS, example
+from tests.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
-from tests.kits.web.fake_cluster import ClientTestCase
 from zlayer_consensus import Application, command, errors
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
@@ -210,7 +210,7 @@ class RemindersExampleTests(SynchronousTestCase):
         self.assertEqual(printed.getvalue().splitlines(), ["due: tea", "due: tea"])
 
 
-class NextNumberExampleTests(ClientTestCase):
+class NextNumberExampleTests(StoreClientTestCase):
     def test_concurrent_callers_get_different_numbers(self) -> None:
         next_number = runpy.run_path(str(EXAMPLES / "store" / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]

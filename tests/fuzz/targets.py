@@ -61,17 +61,7 @@ from zlayer_consensus.errors import (
     StorageCorrupt,
     WrongIdentity,
 )
-from zlayer_consensus.kv import (
-    Command,
-    Compact,
-    Delete,
-    KeyValueMachine,
-    Put,
-    Range,
-    Txn,
-    decode,
-    encode,
-)
+from zlayer_consensus.kv import APPLICATION, Command, Compact, Delete, KeyValueMachine, Put, Range, Txn, decode, encode
 from zlayer_consensus.kv._etcd import json as etcd_json
 from zlayer_consensus.kv._etcd import requests
 from zlayer_consensus.kv._etcd.grpc import GrpcError, _protobuf
@@ -283,8 +273,8 @@ def _serve_peers(site: LimitedSite, clock: Clock) -> None:
 
 
 def _serve_clients(site: LimitedSite, clock: Clock) -> None:
-    node = FakeNode()
-    resource = client_resource(node, node.machine, clock=clock)
+    node = FakeNode(APPLICATION)
+    resource = client_resource(node, node.application, clock=clock)
     resource.serve_at(site)
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import Counter
+from tests.kits.applications.counter import COUNTER
 from tests.kits.system import free_ports
 from zlayer_consensus import aio, blocking, client, errors
 from zlayer_consensus._adapters.reactor import private_reactor
@@ -47,7 +47,7 @@ Subject = tuple[blocking.MemberCalls, str]
 
 
 def simulated_subject(name: str, stack: ExitStack) -> Subject:
-    cluster = stack.enter_context(Cluster(Counter, 1))
+    cluster = stack.enter_context(Cluster(COUNTER, 1))
     subjects: dict[str, blocking.MemberCalls] = {
         "Cluster": cluster,
         "Cluster.at": cluster.at(1),
@@ -60,8 +60,8 @@ def simulated_subject(name: str, stack: ExitStack) -> Subject:
 
 def real_subject(name: str, stack: ExitStack, directory: Path) -> Subject:
     peer, address, other = (f"127.0.0.1:{port}" for port in free_ports(3))
-    arguments: Any = 1, [zc.InitialMember(1, peer, address)], directory / "1", Counter
-    second: blocking.Node = blocking.Node(2, {2: other}, directory / "2", Counter, join=[peer], wait=False)
+    arguments: Any = 1, [zc.InitialMember(1, peer, address)], directory / "1", COUNTER
+    second: blocking.Node = blocking.Node(2, {2: other}, directory / "2", COUNTER, join=[peer], wait=False)
     stack.enter_context(suppress(errors.NodeRemoved))
     stack.callback(second.start().shutdown)
     if name == "aio.Node":
@@ -75,9 +75,9 @@ def real_subject(name: str, stack: ExitStack, directory: Path) -> Subject:
         stack.callback(reactor.call, twisted.close)
         return Waited(twisted, reactor.call), other
     if name == "blocking.ApplicationClient":
-        return stack.enter_context(blocking.ApplicationClient(Counter, [address], timeout=TIMEOUT)), other
+        return stack.enter_context(blocking.ApplicationClient(COUNTER, [address], timeout=TIMEOUT)), other
     if name == "aio.ApplicationClient":
-        awaited = aio.ApplicationClient(Counter, [address], timeout=TIMEOUT)
+        awaited = aio.ApplicationClient(COUNTER, [address], timeout=TIMEOUT)
         stack.callback(run, awaited.close)
         return Waited(awaited, run), other
     return node, other
@@ -137,14 +137,14 @@ def test_impossible_and_invalid_calls_change_nothing(subject: Subject) -> None:
 
 
 def test_voter_that_is_added_without_waiting_gets_its_vote_later() -> None:
-    with Cluster(Counter) as cluster:
+    with Cluster(COUNTER) as cluster:
         added = cluster.add_member(4, cluster.start_node().peer_address, wait=False)
         assert added.learner_ids == {4}
         cluster.advance_until(lambda: cluster.members().voter_ids == {1, 2, 3, 4})
 
 
 def test_without_a_majority_only_the_calls_of_one_member_work() -> None:
-    with Cluster(Counter) as cluster:
+    with Cluster(COUNTER) as cluster:
         cluster.partition([1], [2])
         cluster.advance(10)
         subjects: list[blocking.MemberCalls] = [cluster, cluster.at(1), cluster.client()]
@@ -159,14 +159,14 @@ def test_without_a_majority_only_the_calls_of_one_member_work() -> None:
 
 
 def test_client_finds_the_leader_although_the_first_member_is_cut_off() -> None:
-    with Cluster(Counter) as cluster:
+    with Cluster(COUNTER) as cluster:
         cluster.partition([1])
         cluster.advance(10)
         assert cluster.client().wait_for_leader(timeout=1) == cluster.wait_for_leader()
 
 
 def test_true_is_not_taken_for_the_id_of_a_learner() -> None:
-    with Cluster(Counter) as cluster:
+    with Cluster(COUNTER) as cluster:
         cluster.remove_member(1, retain=True)
         with pytest.raises(ValueError, match="member must be"):
             cluster.remove_member(True)

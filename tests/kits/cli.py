@@ -20,8 +20,8 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.storage.log_store import SILENT, records_in, result
 from tests.kits.storage.snapshots import save
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.cli import program
-from zlayer_consensus.kv import Put, encode
 from zlayer_consensus.raft import (
     TOOLKIT_LEVEL,
     Entry,
@@ -58,8 +58,8 @@ MEMBERSHIP = members(1, 2, 3)
 
 
 def put(index: int, term: int = 1, value: bytes = b"") -> Entry:
-    """Makes an entry that puts a key, in client session 2."""
-    payload = encode(Put(b"key-%d" % index, value or b"value-%d" % index))
+    """Makes an entry whose command is a key and its value, in client session 2."""
+    payload = cbor.dumps([b"key-%d" % index, value or b"value-%d" % index])
     return Entry.make(index, term, EntryKind.COMMAND, payload, START_MS + index, index, 2, index)
 
 

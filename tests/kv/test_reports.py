@@ -10,7 +10,7 @@ from tests.kits.kv.kv_model import Replica
 from tests.kits.web.fake_node import FakeNode
 from zlayer_consensus import ConsensusConfig, Host, Status
 from zlayer_consensus._access.admission import RequestKind
-from zlayer_consensus.kv import Grant, KeepAlive, KeyValueMachine, Revoke, _reports
+from zlayer_consensus.kv import APPLICATION, Grant, KeepAlive, KeyValueMachine, Revoke, _reports
 from zlayer_consensus.kv._commands import AsClient
 from zlayer_consensus.status import Problem
 
@@ -21,7 +21,8 @@ def problems_at(host: Host, role: str) -> list[Problem]:
 
 
 def problems(role: str, machine: KeyValueMachine, quota_bytes: int = 1 << 30) -> list[Problem]:
-    node = FakeNode(machine)
+    node = FakeNode(APPLICATION)
+    node.machine = machine
     return problems_at(store_host(node, node.clock, config=ConsensusConfig(quota_bytes=quota_bytes))[0], role)
 
 

@@ -14,20 +14,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.server import Site
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
-from tests.kits.web.api import JSON, ApiTestCase, Response
+from tests.kits.web.api import JSON, ApiTestCase, ClusterApiTestCase, Response
 from tests.kits.web.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
-from zlayer_consensus.errors import (
-    DeadlineExceeded,
-    MembershipRefused,
-    NodeStopped,
-    OutcomeUnknown,
-    Overloaded,
-    PeerUnreachable,
-)
-from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.kv import APPLICATION, KeyValueMachine
 from zlayer_consensus.kv._model import MAX_KEY_BYTES
 from zlayer_consensus.storage import MemStateMachine
 
@@ -36,7 +28,16 @@ def b64(value: bytes) -> str:
     return b64encode(value).decode()
 
 
-class KeyTests(ApiTestCase):
+class StoreApiTestCase(ApiTestCase):
+    application = APPLICATION
+
+    def put(self, key: bytes, value: bytes) -> Response:
+        response = self.request("PUT", "/v1/kv/" + quote(key, safe=""), value)
+        self.assertEqual(response.status, 200, response.body)
+        return response
+
+
+class KeyTests(StoreApiTestCase):
     def test_key_can_be_put_read_and_deleted(self) -> None:
         """Responses to PUT and GET carry the key's revisions in their headers."""
         put = self.request("PUT", "/v1/kv/colour", b"red")
@@ -124,7 +125,7 @@ class KeyTests(ApiTestCase):
         self.assert_error(self.request("GET", "/v1/kv/key?revision=9"), 400, "future_revision")
 
 
-class ConsistencyTests(ApiTestCase):
+class ConsistencyTests(StoreApiTestCase):
     def test_reads_are_linearizable_by_default(self) -> None:
         self.put(b"key", b"1")
         self.node.calls.clear()
@@ -154,7 +155,7 @@ class ConsistencyTests(ApiTestCase):
         self.assertEqual(self.node.calls, [])
 
 
-class OptionTests(ApiTestCase):
+class OptionTests(StoreApiTestCase):
     def test_invalid_query_option_is_refused_and_named(self) -> None:
         """Ignoring an invalid option would change the meaning of the request.
 
@@ -204,7 +205,7 @@ class OptionTests(ApiTestCase):
         self.assertEqual(self.node.calls, [("propose", 0, 0, 0.5, True)])
 
 
-class RangeTests(ApiTestCase):
+class RangeTests(StoreApiTestCase):
     def setUp(self) -> None:
         super().setUp()
         for key in (b"a", b"a/1", b"a/2", b"b", b"\xff", b"\xff\xff"):
@@ -266,7 +267,7 @@ class RangeTests(ApiTestCase):
         self.assert_error(self.request("GET", "/v1/kv?limit=many"), 400, "invalid_option")
 
 
-class JsonTests(ApiTestCase):
+class JsonTests(StoreApiTestCase):
     def test_invalid_json_request_is_refused(self) -> None:
         for body in (b"{", b"[]", b"\xff", b'{"a":NaN}', b"[" * 5000, b'{"target":1,"target":1}', b"1" * 5000):
             self.assert_error(self.request("POST", "/v1/transfer", body, JSON), 400, "invalid_json")
@@ -276,7 +277,7 @@ class JsonTests(ApiTestCase):
         self.assert_error(response, 413, "body_too_large")
 
 
-class ForwardingTests(ApiTestCase):
+class ForwardingTests(StoreApiTestCase):
     def test_follower_names_the_leader_when_forwarding_is_off(self) -> None:
         """The 421 response has the leader's client address from the membership (A-29, A-30)."""
         self.node.leader_id = 2
@@ -306,7 +307,7 @@ class ForwardingTests(ApiTestCase):
         self.assertEqual(response.header("Retry-After"), "1")
 
 
-class SessionTests(ApiTestCase):
+class SessionTests(StoreApiTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.session = str(self.request("POST", "/v1/sessions").json["session"])
@@ -357,9 +358,9 @@ class ConnectionTests(SynchronousTestCase):
     """Requests that are sent as raw bytes, to a fake node that can delay its results."""
 
     def setUp(self) -> None:
-        self.node = FakeNode()
+        self.node = FakeNode(APPLICATION)
         self.node.hold = True
-        self.site = Site(client_resource(self.node, self.node.machine))
+        self.site = Site(client_resource(self.node, APPLICATION))
 
     def send(self, request: bytes) -> StringTransport:
         channel = self.site.buildProtocol(None)
@@ -404,34 +405,13 @@ class ConnectionTests(SynchronousTestCase):
             self.assertTrue(head.endswith(b"\r\n\r\n"))
 
 
-class ClusterTests(SynchronousTestCase):
-    """The API on real nodes, connected by an in-memory network."""
-
-    def setUp(self) -> None:
-        self.cluster = self.make_cluster()
-        self.leader = self.cluster.bootstrap(1, 2, 3).node_id
-        self.follower = min({1, 2, 3} - {self.leader})
-        self.http: dict[int, Any] = {}
-        for node_id, node in self.cluster.nodes.items():
-            self.http[node_id] = StubTreq(client_resource(node, node.machine, clock=self.cluster.clock))
+class ClusterTests(ClusterApiTestCase):
+    application = APPLICATION
 
     def make_cluster(self) -> NodeCluster:
         cluster = NodeCluster(self)
         cluster.make_machine = lambda: MemStateMachine(KeyValueMachine())
         return cluster
-
-    def request(self, node_id: int, method: str, path: str, body: bytes = b"", headers: Any = None) -> Response:
-        pending = self.http[node_id].request(method, "http://127.0.0.1" + path, data=body, headers=headers or JSON)
-        results: list[Any] = []
-        _ = pending.addBoth(results.append)
-
-        def has_response() -> bool:
-            self.http[node_id].flush()
-            return bool(results)
-
-        self.cluster.until(has_response)
-        self.assertNotIsInstance(results[0], Failure)
-        return Response(results[0], self.successResultOf(results[0].content()))
 
     def test_follower_and_leader_give_the_same_responses(self) -> None:
         get = json.dumps({"success": [{"request_range": {"key": b64(b"key")}}]}).encode()
@@ -515,7 +495,7 @@ class ClusterTests(SynchronousTestCase):
             file.write(name.encode() * 16)
             clients.add(Principal(name, dict.fromkeys(Right, (b"",))), file.name)
         for node_id, node in self.cluster.nodes.items():
-            self.http[node_id] = StubTreq(client_resource(node, node.machine, self.cluster.clock, clients=clients))
+            self.http[node_id] = StubTreq(client_resource(node, APPLICATION, self.cluster.clock, clients=clients))
         return [{**JSON, "Authorization": f"Bearer {name * 16}"} for name in names]
 
     def test_session_cannot_be_used_by_another_client(self) -> None:
@@ -546,31 +526,8 @@ class ClusterTests(SynchronousTestCase):
         own = {**owner, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
         self.assertEqual(self.request(self.follower, "PUT", "/v1/kv/key", b"x", own).status, 200)
 
-    def test_membership_can_be_changed_through_a_follower(self) -> None:
-        self.cluster.make(4)
-        body = json.dumps({"id": 4, "peer_address": "node4:7000", "client_address": "client4:8000"}).encode()
-        added = self.request(self.follower, "POST", "/v1/members", body, JSON)
-        self.assertEqual((added.status, added.json["members"][3]["role"]), (200, "learner"))
-        promoted = self.request(self.follower, "POST", "/v1/members/4/promote")
-        self.assertEqual((promoted.status, promoted.json["members"][3]["role"]), (200, "voter"))
-        other = next(iter({1, 2, 3} - {self.leader, self.follower}))
-        removed = self.request(self.follower, "DELETE", f"/v1/members/{other}")
-        self.assertEqual(sorted(each["id"] for each in removed.json["members"]), sorted({1, 2, 3, 4} - {other}))
-        again = self.request(self.follower, "DELETE", f"/v1/members/{other}")
-        self.assertEqual((again.status, again.json["attributes"]["reason"]), (409, "unknown_member"))
 
-    def test_follower_becomes_leader_and_takes_a_snapshot_on_request(self) -> None:
-        body = json.dumps({"target": self.follower}).encode()
-        moved = self.request(self.follower, "POST", "/v1/transfer", body, JSON)
-        self.assertEqual((moved.status, moved.json), (200, {"leader_id": self.follower}))
-        self.request(self.follower, "PUT", "/v1/kv/key", b"x")
-        snapshot = self.request(self.follower, "POST", "/v1/snapshot")
-        self.assertEqual(snapshot.status, 200)
-        status = self.request(self.follower, "GET", "/v1/status").json
-        self.assertEqual(status["snapshot"], snapshot.json["snapshot"])
-
-
-class StatusTests(ApiTestCase):
+class StatusTests(StoreApiTestCase):
     def test_status_reports_node_store_members_and_replication(self) -> None:
         self.put(b"key", b"1")
         status = self.request("GET", "/v1/status").json
@@ -624,38 +581,15 @@ class StatusTests(ApiTestCase):
             self.assertEqual(self.request("GET", path).header("cache-control"), "no-store", path)
 
 
-class ErrorTests(ApiTestCase):
+class ErrorTests(StoreApiTestCase):
     def test_node_errors_map_to_their_http_statuses(self) -> None:
-        """Only an unknown outcome is 504, so that clients can distinguish it from a definite refusal."""
-        for error, status in (
-            (OutcomeUnknown("the reply was lost"), 504),
-            (Overloaded("proposals", 10), 429),
-            (NodeStopped(RuntimeError("disk")), 503),
-            (DeadlineExceeded("propose", 5.0), 503),
-            (MembershipRefused("in_progress", "another one"), 409),
-            (PeerUnreachable("h:1", "refused", False), 502),
-        ):
-            self.node.failure = error
-            for response in (self.request("PUT", "/v1/kv/key", b""), self.request("POST", "/v3/kv/txn", b"{}", JSON)):
-                attributes = self.assert_error(response, status, error.code)
-                self.assertEqual(attributes, error.attributes())
-                retry = "1" if status in (429, 503) else None
-                self.assertEqual(response.header("Retry-After"), retry)
+        self.assert_node_errors_are_mapped("PUT", "/v1/kv/key", b"")
+        self.assert_node_errors_are_mapped("POST", "/v3/kv/txn", b"{}")
 
     def test_unexpected_exception_is_logged_and_gives_500_without_details(self) -> None:
-        self.node.failure = KeyError("secret")
-        for response in (self.request("GET", "/v1/kv/key"), self.request("POST", "/v1/sessions")):
-            self.assert_error(response, 500, "internal")
-            self.assertNotIn(b"secret", response.body)
-        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 2)
+        self.assert_unexpected_exception_is_hidden("GET", "/v1/kv/key")
 
     def test_unsupported_methods_get_405_with_allow_header(self) -> None:
-        for method, path, allowed in (
-            ("DELETE", "/v1/status", "GET, HEAD"),
-            ("GET", "/v3/kv/txn", "POST"),
-            ("PUT", "/v1/members", "GET, HEAD, POST"),
-            ("GET", "/v1/snapshot", "POST"),
-        ):
-            response = self.request(method, path)
-            self.assert_error(response, 405, "method_not_allowed")
-            self.assertEqual(response.header("allow"), allowed)
+        response = self.request("GET", "/v3/kv/txn")
+        self.assert_error(response, 405, "method_not_allowed")
+        self.assertEqual(response.header("allow"), "POST")

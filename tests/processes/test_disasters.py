@@ -30,6 +30,8 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.mark.slow
 class DisasterTestCase(ProcessesTestCase):
+    application = "kv"
+
     async def start_cluster(self, count: int) -> LocalCluster:
         """Starts nodes, and waits until they are ready."""
         cluster = self.new_cluster()

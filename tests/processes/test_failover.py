@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.kits.applications.counter import Add
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 
 
@@ -13,9 +14,9 @@ class FailoverTests(ProcessesTestCase):
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
-        await client.put(b"key", b"before")
+        await client.propose(Add())
         leader = await cluster.leader(WAIT_TIMEOUT)
         cluster.kill(leader)
-        await client.put(b"key", b"after")
+        await client.propose(Add())
         logs = "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
         self.assertIn(f"has lost its leader, node {leader} (", logs)

@@ -17,6 +17,7 @@ from twisted.internet.threads import deferToThread
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
 from zlayer_consensus.cli import program
+from zlayer_consensus.client import ClusterClient
 from zlayer_consensus.errors import ExitCode
 
 
@@ -103,7 +104,9 @@ class DeployTests(ProcessesTestCase):
         await self.stop_nodes(signal.SIGKILL, 4)
         self.start("careless_2", 4)
         await self.cluster.wait_live([4], timeout=WAIT_TIMEOUT)
-        await self.cluster.client().add_member(4, new.peer_address, new.client_address, role="learner", wait=False)
+        await self.cluster.connect(ClusterClient).add_member(
+            4, new.peer_address, new.client_address, role="learner", wait=False
+        )
         await self.assert_ann_has_the_seat()
 
     async def test_incompatible_release_is_refused_after_sigkill_but_starts_after_sigterm(self) -> None:

@@ -15,12 +15,15 @@ from tests.kits.real_nodes.local_cluster import LocalCluster, LocalNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment, free_ports
 from zlayer_consensus.cli import program
+from zlayer_consensus.kv import KeyValueClient
 
 JSON = {"Content-Type": "application/json"}
 
 
 @pytest.mark.slow
 class MemberTests(ProcessesTestCase):
+    application = "kv"
+
     async def start_cluster(self) -> LocalCluster:
         """Start three nodes, and write a key."""
         cluster = self.new_cluster()
@@ -55,7 +58,7 @@ class MemberTests(ProcessesTestCase):
                 file.write(text)
 
     async def write(self, cluster: LocalCluster, key: str) -> None:
-        client = cluster.client()
+        client = cluster.connect(KeyValueClient)
         await client.put(key.encode(), b"value")
 
     async def assert_healthy(self, cluster: LocalCluster) -> None:
@@ -95,7 +98,7 @@ class MemberTests(ProcessesTestCase):
         cluster = await self.start_cluster()
         leader = await cluster.leader()
         removed = next(node for node in cluster.nodes.values() if node.node_id != leader)
-        await cluster.client().remove_member(removed.node_id)
+        await cluster.connect(KeyValueClient).remove_member(removed.node_id)
         self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
         cluster.restart(removed.node_id)
         self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
@@ -147,7 +150,7 @@ class MemberTests(ProcessesTestCase):
         cluster.kill(down.node_id, signal.SIGTERM)
         added = cluster.add_node()
         await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
-        client = cluster.client()
+        client = cluster.connect(KeyValueClient)
         await client.add_member(added.node_id, added.peer_address, role="learner")
         await client.promote_member(added.node_id)
         await client.remove_member(gone.node_id)

@@ -51,6 +51,8 @@ class Writer:
 
 @pytest.mark.slow
 class UpgradeTests(ProcessesTestCase):
+    application = "kv"
+
     async def test_every_write_succeeds_exactly_once_during_rolling_restart(self) -> None:
         """
         No write fails while the members restart in turn. Each key's version equals its number of acknowledged writes,

@@ -13,6 +13,7 @@ import pytest
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment
+from zlayer_consensus.kv import KeyValueClient
 
 TOKEN = "correct-horse-battery-staple"
 WRONG = "wrong-horse-battery-staple"
@@ -20,6 +21,8 @@ WRONG = "wrong-horse-battery-staple"
 
 @pytest.mark.slow
 class SecretTests(ProcessesTestCase):
+    application = "kv"
+
     def run_command(self, arguments: list[str], **variables: str) -> tuple[int, str]:
         environment = {**child_environment(), **variables}
         ended = subprocess.run(
@@ -35,7 +38,7 @@ class SecretTests(ProcessesTestCase):
             file.write('[log]\nlevel = "debug"\n')
         cluster.restart(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.client()
+        client = cluster.connect(KeyValueClient)
         await client.put(b"key", b"value")
 
         outputs = [json.dumps(await cluster.status(1))]

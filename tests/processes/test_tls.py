@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from tests.kits.applications.counter import Add
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase, peer_tls
 from zlayer_consensus.errors import PeerUnreachable, WrongCertificate
@@ -25,7 +26,7 @@ class TlsTests(ProcessesTestCase):
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client = cluster.client()
-        await client.put(b"key", b"value")
+        await client.propose(Add())
 
         status = [await cluster.status(node_id) for node_id in (1, 2, 3)]
         self.assertNotIn("background_failed", [each["kind"] for each in status[0]["problems"]])
@@ -40,7 +41,7 @@ class TlsTests(ProcessesTestCase):
         await self.assertFailure(stolen.call(address, envelope, vote, WAIT_TIMEOUT), WrongCertificate)
         await self.assertFailure(plain.call(address, envelope, vote, WAIT_TIMEOUT), PeerUnreachable)
         self.assertLess((await cluster.status(1))["term"], vote.term)
-        await client.put(b"key", b"another value")
+        await client.propose(Add())
         self.assert_no_key_is_shown(cluster, json.dumps(status))
 
     @pytest.mark.slow

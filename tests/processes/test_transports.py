@@ -11,11 +11,14 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from zlayer_consensus.kv import KeyValueClient
 
 VALUE = bytes(500_000)
 
 
 class TransportTests(ProcessesTestCase):
+    application = "kv"
+
     @pytest.mark.slow
     async def test_members_with_different_transports_replicate_and_report_their_traffic_in_metrics(self) -> None:
         """During a rolling change, some members use HTTP and others streams. Any of them must be able to lead."""
@@ -26,7 +29,7 @@ class TransportTests(ProcessesTestCase):
             path.write_text(path.read_text("utf-8").replace("[node]", f'[node]\ntransport = "{transport}"'), "utf-8")
             cluster.restart(node_id)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.client()
+        client = cluster.connect(KeyValueClient)
 
         for leader, transport in transports.items():
             while await cluster.leader(WAIT_TIMEOUT) != leader:

@@ -12,6 +12,7 @@ from unittest import skipIf
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.applications.counter import Add
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.network.wan_router import Router
 from tests.kits.real_nodes.local_cluster import LocalCluster
@@ -61,7 +62,7 @@ class WanTests(ProcessesTestCase):
 
     async def test_cluster_replicates_over_lossy_links_using_bbr(self) -> None:
         cluster = await self.start(Link(loss=0.03))
-        await cluster.client().put(b"key", bytes(200_000))
+        await cluster.client().propose(Add(bytes(200_000)))
         self.assertGreater(self.wan.counters()["tcp_bytes"], 200_000)
         self.assertGreater(self.wan.counters()["lost"], 0)
 
@@ -78,6 +79,6 @@ class WanTests(ProcessesTestCase):
 
     async def test_node_warns_once_and_still_accepts_writes_if_system_refuses_bbr(self) -> None:
         cluster = await self.start(Link(round_trip=0.002), "lock cubic")
-        await cluster.client().put(b"key", b"value")
+        await cluster.client().propose(Add())
         log = Path(cluster.nodes[1].log_path).read_text("utf-8")
         self.assertEqual(log.count("cannot use BBR"), 1, log)

@@ -15,11 +15,13 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import ROOT
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from zlayer_consensus.kv import KeyValueClient
 
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 
 
 class WithoutLinuxFeaturesTests(ProcessesTestCase):
+    application = "kv"
     cluster_type = LocalCluster  # a forked node would have imported its modules before anything is hidden
 
     def python(self, *arguments: str, directory: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -39,7 +41,7 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
         cluster.start(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         node = cluster.nodes[1]
-        await cluster.client().put(b"key", b"value")
+        await cluster.connect(KeyValueClient).put(b"key", b"value")
         for command, printed in ((["backup", "saved"], "saved"), (["doctor"], "")):
             done = self.python(
                 "-m", "zlayer_consensus.cli", *command, "--config", "node.toml", directory=node.directory
@@ -56,7 +58,7 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
         cluster.kill(1)
         cluster.restart(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        found = await cluster.client().get(b"key")
+        found = await cluster.connect(KeyValueClient).get(b"key")
         self.assertEqual(found and found.value, b"value")
         self.assertNotIn("Traceback", Path(node.log_path).read_text(encoding="utf-8"))
 

@@ -16,7 +16,7 @@ from tests.kits.applications.mailer import Mailer
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.classes import ClassTestCase, Ledger
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon import Principal, Right, TimeBudget
 from zlayer_consensus.daemon._assembly import client_site
@@ -47,7 +47,7 @@ class ServedTestCase(ClassTestCase):
             self.clients.add(Principal(name, rights), file.name)
         clock = self.cluster.clock
         self.site = client_site(parse(BOOTSTRAP), clock, 100, TimeBudget(clock))
-        client_resource(self.node, self.node.machine, clock, clients=self.clients).serve_at(self.site)
+        client_resource(self.node, PLAIN, clock, clients=self.clients).serve_at(self.site)
 
     def get(self, path: str, client: str, body: str = "") -> bytes:
         """Return the response, as far as it has arrived after a second. With a body, the request is a POST."""

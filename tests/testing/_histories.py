@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from zlayer_consensus.testing.linearizability import (
-    Operation,
-)
+from zlayer_consensus.testing.linearizability import Operation
 
 INFINITY = float("inf")
 

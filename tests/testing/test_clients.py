@@ -12,31 +12,31 @@ from klein import Klein
 from treq.testing import StubTreq
 from twisted.web.resource import IResource
 
-from tests.kits.simulated_nodes.classes import Counter
+from tests.kits.applications.counter import COUNTER, Add, HasReached
 from zlayer_consensus import ConsensusNode, errors
 from zlayer_consensus.testing import Cluster
 
 
 @pytest.fixture
-def cluster() -> Iterator[Cluster[Counter]]:
-    with Cluster(Counter) as cluster:
+def cluster() -> Iterator[Cluster]:
+    with Cluster(COUNTER) as cluster:
         yield cluster
 
 
-def test_calls_of_tasks_overlap(cluster: Cluster[Counter]) -> None:
+def test_calls_of_tasks_overlap(cluster: Cluster) -> None:
     async def main() -> None:
         async with cluster.aio_client() as client:
-            waiting = asyncio.create_task(client.wait_until(Counter.has_reached(70)))
-            counts = await asyncio.gather(*(client.propose(Counter.add()) for _ in range(70)))
+            waiting = asyncio.create_task(client.wait_until(HasReached(70)))
+            counts = await asyncio.gather(*(client.propose(Add()) for _ in range(70)))
             assert (sorted(counts), await waiting) == (list(range(1, 71)), True)
 
     asyncio.run(main())
 
 
-def test_closing_ends_a_call_in_progress(cluster: Cluster[Counter]) -> None:
+def test_closing_ends_a_call_in_progress(cluster: Cluster) -> None:
     async def main() -> None:
         async with cluster.aio_client() as client:
-            waiting, started = asyncio.create_task(client.wait_until(Counter.has_reached(1))), cluster.clock.seconds()
+            waiting, started = asyncio.create_task(client.wait_until(HasReached(1))), cluster.clock.seconds()
             while cluster.clock.seconds() < started + 1:
                 await asyncio.sleep(0)
         with pytest.raises(errors.ClientClosed):
@@ -45,23 +45,23 @@ def test_closing_ends_a_call_in_progress(cluster: Cluster[Counter]) -> None:
     asyncio.run(main())
 
 
-def test_other_threads_can_call(cluster: Cluster[Counter]) -> None:
+def test_other_threads_can_call(cluster: Cluster) -> None:
     client = cluster.client()
     with ThreadPoolExecutor(4) as pool:
-        counts = pool.map(lambda _: assert_type(client.propose(Counter.add()), int), range(8))
+        counts = pool.map(lambda _: assert_type(client.propose(Add()), int), range(8))
         assert sorted(counts) == list(range(1, 9))
 
 
-def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: Cluster[Counter]) -> None:
+def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: Cluster) -> None:
     with cluster.client() as client:
         second = client.at("node2:8000")
         assert second.status().node_id == 2
         cluster.crash(2)
         with pytest.raises(errors.ClusterUnreachable):
-            second.propose(Counter.add(), timeout=1)
-        assert client.propose(Counter.add()) == 1
+            second.propose(Add(), timeout=1)
+        assert client.propose(Add()) == 1
         cluster.restart(2)
-        assert second.propose(Counter.add()) == 2
+        assert second.propose(Add()) == 2
     with pytest.raises(errors.ClientClosed):
         second.status()
 
@@ -75,9 +75,9 @@ def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: 
     ],
 )
 def test_resource_responds_to_an_error_as_the_daemon_does(
-    cluster: Cluster[Counter], error: Exception, status: int, code: str
+    cluster: Cluster, error: Exception, status: int, code: str
 ) -> None:
-    def pages(node: ConsensusNode[Counter]) -> IResource:
+    def pages(node: ConsensusNode) -> IResource:
         app = Klein()
 
         @app.route("/items/<name>")

@@ -21,7 +21,7 @@ from treq.testing import StubTreq
 from tests.kits.cli import CliTestCase, flip, make_log, segments
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from tests.kits.system import free_ports
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus.cli._cluster import _doctor_node
 from zlayer_consensus.cli._cluster._doctor_cluster import examine_cluster, examine_setup, works
 from zlayer_consensus.cli._cluster._doctor_node import examine_node, load_node, silent_process
@@ -63,7 +63,7 @@ class ClusterTests(NodeTestCase):
             if node_id in silent:
                 found[node_id] = Response(f"client{node_id}:8000", error=ClusterUnreachable({"": "refused"}))
                 continue
-            http: Any = StubTreq(client_resource(self.cluster.nodes[node_id], None, clock=self.cluster.clock))
+            http: Any = StubTreq(client_resource(self.cluster.nodes[node_id], PLAIN, clock=self.cluster.clock))
             request = http.get("http://127.0.0.1/v1/status")
             http.flush()
             status = msgspec.json.decode(self.successResultOf(self.successResultOf(request).content()), type=Status)
@@ -72,7 +72,7 @@ class ClusterTests(NodeTestCase):
 
     def with_view_of(self, node: Any, responses: dict[int, Response]) -> dict[int, Response]:
         """Adds which members a node reaches."""
-        http: Any = StubTreq(client_resource(node, None, clock=self.cluster.clock))
+        http: Any = StubTreq(client_resource(node, PLAIN, clock=self.cluster.clock))
         request = http.get("http://127.0.0.1/v1/cluster")
         http.flush()
         self.cluster.run(2.1)

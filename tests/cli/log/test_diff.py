@@ -147,10 +147,12 @@ class DiffTests(CliTestCase):
         self.make_logs([put(1, value=b"secret-a")], [put(1, value=b"secret-b")])
         pair = (self.data, self.other)
         for arguments in ((), ("--json",)):
-            self.assertNotIn("secret", self.run_log("diff", *pair, *arguments, exit_code=7).output)
-        shown = self.run_log("diff", *pair, "--payload", "decoded", exit_code=7).output
-        self.assertIn("secret-a", shown)
-        self.assertIn("secret-b", shown)
+            masked = self.run_log("diff", *pair, *arguments, exit_code=7).output
+            self.assertNotIn("secret", masked)
+            self.assertNotIn(b"secret".hex(), masked)
+        shown = self.run_log("diff", *pair, "--payload", "hex", exit_code=7).output
+        self.assertIn(b"secret-a".hex(), shown)
+        self.assertIn(b"secret-b".hex(), shown)
         self.run_log("diff", *pair, "--payload", "hex", "--application", "kv", exit_code=2)
         self.assertNotIn("crc", self.run_log("diff", *pair, "--payload", "none", "--json", exit_code=7).output)
 
@@ -214,7 +216,8 @@ class DocumentTests(CliTestCase):
             write(log, config(1), noop(2), session, Entry.make(4, 1, EntryKind.COMMAND, b"\xff", 8), commit=1)
             for index in range(5, 60):
                 write(log, put(index), commit=4)
-            write(log, put(59, 2), after=58, commit=58)
+            order = Entry.make(59, 2, EntryKind.COMMAND, ORDERS.encode_request(Order("pears", 3)), 9)
+            write(log, order, after=58, commit=58)
             result(log.purge(LogId(1, 20)))
         save_snapshot(self.data, 30)
         other = self.root / "node-2"
@@ -227,7 +230,7 @@ class DocumentTests(CliTestCase):
         lines += self.lines("diff", self.data, self.data)
         for payload in ("hex", "text", "none", "decoded"):
             lines += self.lines("dump", self.data, "--payload", payload)
-        lines += self.lines("dump", self.data, "--application", "kv")
+        lines += self.lines("dump", self.data, "--application", "tests.cli.log._helpers:orders")
         tear_last_record(other)
         lines += self.lines("dump", other, exit_code=1)
         lines += self.lines("verify", other, exit_code=5)

@@ -161,9 +161,7 @@ class DumpTests(CliTestCase):
             for secret in (b"value-4", b"key-4"):
                 self.assertNotIn(secret.decode(), shown)
                 self.assertNotIn(secret.hex(), shown)
-        self.assertIn("value-4", self.run_log("dump", self.data, "--payload", "decoded").output)
-        self.assertIn("value-4", self.run_log("dump", self.data, "--application", "kv").output)
-        self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
+        self.assertIn(b"value-4".hex(), self.run_log("dump", self.data, "--payload", "hex").output)
 
     def test_control_characters_in_payloads_are_escaped(self) -> None:
         """Data from a client must not control the operator's terminal (A-34)."""

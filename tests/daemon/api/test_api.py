@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
 from tests.kits.config_files import BOOTSTRAP, parse
-from tests.kits.web.api import ApiTestCase, Response
+from tests.kits.web.api import JSON, ApiTestCase, ClusterApiTestCase, Response
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.admission import TimeBudget
@@ -49,7 +49,7 @@ class StatusTests(ApiTestCase):
         collector_stats = CollectorStats(time.perf_counter)
         collector_stats.full, collector_stats.longest_full, collector_stats.longest_young = 7, 0.0456, 0.0008
         self.http = StubTreq(
-            client_resource(self.node, self.node.machine, components=Components(collector_stats=collector_stats))
+            client_resource(self.node, self.node.application, components=Components(collector_stats=collector_stats))
         )
         status = self.request("GET", "/v1/status").json
         expected = {
@@ -87,8 +87,6 @@ class StatusTests(ApiTestCase):
         self.assert_error(self.request("OPTIONS", "/ready"), 503, "not_ready")
 
     def test_custom_application_has_status_but_no_key_value_api(self) -> None:
-        self.node = FakeNode(machine=object())
-        self.serve()
         self.assertEqual(self.request("GET", "/v1/status").json["application_status"], {})
         for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v3/kv/txn")):
             self.assert_error(self.request(method, path), 404, "not_found")
@@ -227,12 +225,29 @@ class MemberTests(ApiTestCase):
         self.assert_error(self.request_json("POST", "/v1/transfer", {"target": "2"}), 400, "invalid_field")
 
     def test_snapshot_request_returns_the_snapshot_position(self) -> None:
-        self.put(b"key", b"1")
+        self.successResultOf(self.node.propose_with_index(b"a command"))
         self.assertEqual(self.request("POST", "/v1/snapshot").json, {"snapshot": {"term": 3, "index": 1}})
         self.assertEqual(self.node.calls[-1], ("snapshot",))
 
 
 class ErrorTests(ApiTestCase):
+    def test_node_errors_map_to_their_http_statuses(self) -> None:
+        """Only an unknown outcome is 504, so that clients can distinguish it from a definite refusal."""
+        self.assert_node_errors_are_mapped("POST", "/v1/sessions")
+
+    def test_unexpected_exception_is_logged_and_gives_500_without_details(self) -> None:
+        self.assert_unexpected_exception_is_hidden("POST", "/v1/sessions")
+
+    def test_unsupported_methods_get_405_with_allow_header(self) -> None:
+        for method, path, allowed in (
+            ("DELETE", "/v1/status", "GET, HEAD"),
+            ("PUT", "/v1/members", "GET, HEAD, POST"),
+            ("GET", "/v1/snapshot", "POST"),
+        ):
+            response = self.request(method, path)
+            self.assert_error(response, 405, "method_not_allowed")
+            self.assertEqual(response.header("allow"), allowed)
+
     def test_unknown_path_gets_a_json_404(self) -> None:
         """By default, Klein would respond in HTML or not at all (A-05)."""
         for path in (
@@ -309,3 +324,28 @@ class FakeNodeTests(SynchronousTestCase):
                     self.assertEqual(parameter.default, actual[parameter.name].default, f"{name}: {parameter.name}")
                 for extra in set(actual) - set(wanted):
                     self.assertIsNot(actual[extra].default, inspect.Parameter.empty, f"{name}: {extra}")
+
+
+class ClusterTests(ClusterApiTestCase):
+    def test_membership_can_be_changed_through_a_follower(self) -> None:
+        self.cluster.make(4)
+        body = json.dumps({"id": 4, "peer_address": "node4:7000", "client_address": "client4:8000"}).encode()
+        added = self.request(self.follower, "POST", "/v1/members", body, JSON)
+        self.assertEqual((added.status, added.json["members"][3]["role"]), (200, "learner"))
+        promoted = self.request(self.follower, "POST", "/v1/members/4/promote")
+        self.assertEqual((promoted.status, promoted.json["members"][3]["role"]), (200, "voter"))
+        other = next(iter({1, 2, 3} - {self.leader, self.follower}))
+        removed = self.request(self.follower, "DELETE", f"/v1/members/{other}")
+        self.assertEqual(sorted(each["id"] for each in removed.json["members"]), sorted({1, 2, 3, 4} - {other}))
+        again = self.request(self.follower, "DELETE", f"/v1/members/{other}")
+        self.assertEqual((again.status, again.json["attributes"]["reason"]), (409, "unknown_member"))
+
+    def test_follower_becomes_leader_and_takes_a_snapshot_on_request(self) -> None:
+        body = json.dumps({"target": self.follower}).encode()
+        moved = self.request(self.follower, "POST", "/v1/transfer", body, JSON)
+        self.assertEqual((moved.status, moved.json), (200, {"leader_id": self.follower}))
+        self.cluster.result(self.cluster.nodes[self.follower].propose(["set", "key", "x"]))
+        snapshot = self.request(self.follower, "POST", "/v1/snapshot")
+        self.assertEqual(snapshot.status, 200)
+        status = self.request(self.follower, "GET", "/v1/status").json
+        self.assertEqual(status["snapshot"], snapshot.json["snapshot"])

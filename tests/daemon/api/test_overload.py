@@ -15,7 +15,7 @@ from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.kv import KeyValueMachine
+from zlayer_consensus.kv import APPLICATION, KeyValueMachine
 from zlayer_consensus.storage import MemStateMachine
 
 
@@ -35,7 +35,7 @@ class OverloadTests(SynchronousTestCase):
         leader = self.leader = cluster.bootstrap(1, 2, 3)
         budget = leader._node.budget
         self.site = client_site(parse(BOOTSTRAP), clock, 400, budget)
-        resource = client_resource(leader, leader.machine, clock, components=Components(site=self.site))
+        resource = client_resource(leader, APPLICATION, clock, components=Components(site=self.site))
         resource.serve_at(self.site)
         self.wires: list[StringTransport] = []
         self.assertEqual(self.request(b"PUT /v1/kv/key", b"value").count(b" 200 OK"), 1)

@@ -211,6 +211,7 @@ class LimitTests(DescriptorTestCase):
 class NodeTests(ProcessesTestCase):
     """Real nodes that may have 256 files and connections open."""
 
+    application = "kv"
     cluster_type = LocalCluster
 
     async def node(self, taken: int) -> tuple[LocalCluster, KeyValueClient]:
@@ -226,7 +227,7 @@ class NodeTests(ProcessesTestCase):
         cluster = self.new_cluster()
         cluster.start(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.client()
+        client = cluster.connect(KeyValueClient)
         await client.put(b"key", b"")  # so that it has a connection and a session
         return cluster, client
 

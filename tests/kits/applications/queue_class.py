@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
 import zlayer_consensus as zc
-
-DURING_EVALUATION: list[Any] = []
+from tests.kits.applications.queue_machine import DURING_EVALUATION
 
 
 @dataclass

@@ -6,22 +6,10 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from tests.kits.linearizability import (
-    Choose,
-    Do,
-    PlainStore,
-    StringRegister,
-    choose_register,
-    choose_string,
-    orders,
-)
+from tests.kits.linearizability import Choose, Do, PlainStore, StringRegister, choose_register, choose_string, orders
 from zlayer_consensus.kv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from zlayer_consensus.kv._simulation._versioned import VersionedRegister
-from zlayer_consensus.testing.linearizability import (
-    CasRegister,
-    Model,
-    Operation,
-)
+from zlayer_consensus.testing.linearizability import CasRegister, Model, Operation
 
 KINDS = ("register", "string", "versioned")
 

@@ -10,8 +10,8 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, TypeVar
 
 import attrs
 from treq.client import HTTPClient
@@ -20,16 +20,12 @@ from twisted.internet.task import deferLater
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
-from tests.kits.system import (
-    TWISTD,
-    ClusterFailed,
-    child_environment,
-    free_ports,
-    last_log_line,
-)
-from zlayer_consensus.kv import KeyValueClient
+from tests.kits.applications.counter import COUNTER
+from tests.kits.system import TWISTD, ClusterFailed, child_environment, free_ports, last_log_line
+from zlayer_consensus.client import ApplicationClient, ClusterClient
 from zlayer_consensus.tls import CertificateAuthority
 
+_Client = TypeVar("_Client", bound=ClusterClient)
 _HOST = "127.0.0.1"
 # Seconds for each call of a client: an election on a busy machine may take several attempts.
 _CLIENT_TIMEOUT = 60.0
@@ -100,7 +96,7 @@ class LocalCluster:
         self._token = token
         self._encrypted = encrypted
         self._environment = environment
-        self._clients: list[KeyValueClient] = []
+        self._clients: list[ClusterClient] = []
         self._pool = HTTPConnectionPool(reactor)
         # Shorter than the nodes' idle timeout, so that no request uses a connection that a node is closing.
         self._pool.cachedConnectionTimeout = 20
@@ -186,10 +182,16 @@ class LocalCluster:
                 codes[node_id] = process.wait()
         return codes
 
-    def client(self) -> KeyValueClient:
-        """Return a client that knows the running nodes. :meth:`close` closes it."""
+    def client(self) -> ApplicationClient:
+        """Return a client of the counter of ``tests.kits.applications.counter``."""
+        return self.connect(
+            lambda reactor, addresses, **options: ApplicationClient(reactor, COUNTER, addresses, **options)
+        )
+
+    def connect(self, kind: Callable[..., _Client]) -> _Client:
+        """Return a client of this kind that knows the running nodes. :meth:`close` closes it."""
         running = [node.client_address for node in self.nodes.values() if node.running]
-        client = KeyValueClient(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
+        client = kind(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
         self._clients.append(client)
         return client
 

@@ -9,6 +9,7 @@ from typing import Any, ClassVar
 
 from twisted.trial.unittest import TestCase
 
+from tests.kits.applications import counter
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
 from zlayer_consensus.tls import PeerTls
 
@@ -23,6 +24,8 @@ WAIT_TIMEOUT = 60.0
 class ProcessesTestCase(TestCase):
     timeout = 240
     cluster_type: ClassVar[type[LocalCluster]] = ForkedCluster
+    application = counter.NAME
+    """What the nodes run, unless :meth:`new_cluster` is given another application."""
 
     def new_cluster(self, raft: Mapping[str, Any] | None = None, **options: Any) -> LocalCluster:
         """Make an empty cluster with small segments. Its nodes are stopped at the end of the test."""
@@ -33,6 +36,7 @@ class ProcessesTestCase(TestCase):
         # Short, but long enough to avoid spurious elections on a busy machine.
         fast = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 100}
         storage = {"segment_bytes": 1 << 20}
+        options.setdefault("application", self.application)
         cluster = self.cluster_type(directory, reactor, raft={**fast, **(raft or {})}, storage=storage, **options)
         self.addCleanup(cluster.close)
         self.addCleanup(cluster.stop, timeout=0.0)

@@ -13,15 +13,13 @@ from unittest.mock import patch
 from twisted.internet.defer import Deferred, DeferredQueue
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
-from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 import zlayer_consensus as zc
-from zlayer_consensus.node import ChunkSizes
 from zlayer_consensus.sqlite._connections import ThreadReader
 from zlayer_consensus.storage import IExecutor, InlineExecutor
 
-from .node_cluster import DiskCluster, log_lines
+from .applications import ApplicationTestCase
 
 _T = TypeVar("_T")
 _SPENT: list[tuple[float, bool]] = []
@@ -94,40 +92,12 @@ class TimedWorker:
         pass
 
 
-class ClassTestCase(SynchronousTestCase):
+class ClassTestCase(ApplicationTestCase):
     """Nodes on simulated disks, each of which can run another class."""
 
-    cluster: DiskCluster
-    chunk_sizes = ChunkSizes()
-
-    def start(self, kind: Any, *ids: int, **settings: Any) -> zc.ConsensusNode:
-        """Create a cluster, and return its leader."""
-        self.cluster = DiskCluster(self, application=lambda: (self.cluster.application.make_machine(),), **settings)
-        self.cluster.application = kind if isinstance(kind, zc.Application) else zc.Application(kind)
+    def node_options(self) -> dict[str, Any]:
         clock = self.cluster.clock
-        self.cluster.node_options = {"make_worker": lambda _name: TimedWorker(clock), "chunk_sizes": self.chunk_sizes}
-        self.lines = log_lines(self)
-        self.addCleanup(self.flushLoggedErrors)
-        leader = self.cluster.bootstrap(*ids)
-        self.cluster.result(leader.wait.ready())
-        return leader
-
-    def restart(self, node_id: int, kind: Any = None, *, kill: bool = False, **settings: Any) -> zc.ConsensusNode:
-        """Start a node again, possibly with another class. That has no probation, unless it is given one."""
-        if node_id in self.cluster.nodes:
-            self.kill(node_id) if kill else self.cluster.stop(node_id)
-        if kind is not None:
-            self.cluster.application = zc.Application(kind)
-        return self.cluster.make(node_id, **{"probation": 0} | settings)
-
-    def kill(self, node_id: int) -> None:
-        """Stop a node without a snapshot."""
-        node = self.cluster.nodes[node_id]
-        self.cluster.disks[node_id] = self.cluster.disks[node_id].crash()
-        self.cluster.crash(node_id)
-        if not node.metrics().stopped:
-            node._lifecycle.abort()
-        self.cluster.run(0.02)
+        return {**super().node_options(), "make_worker": lambda _name: TimedWorker(clock)}
 
     def hold_changes(self, machine: Any) -> Callable[[int], None]:
         """Keep a machine from applying changes; return a function that lets so many further batches through."""
@@ -139,12 +109,6 @@ class ClassTestCase(SynchronousTestCase):
                 permits.put(None)
 
         return let_through
-
-    def propose(self, call: Any, at: zc.ConsensusNode | None = None) -> Any:
-        return self.cluster.result((at or self.cluster.leader()).propose(call))
-
-    def query(self, call: Any, at: zc.ConsensusNode | None = None) -> Any:
-        return self.cluster.result((at or self.cluster.leader()).query(call))
 
 
 @dataclass

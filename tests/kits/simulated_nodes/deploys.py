@@ -14,6 +14,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import ClassTestCase
 from zlayer_consensus._access.rights import ANYBODY
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
@@ -21,7 +22,7 @@ from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.status import ReleaseStatus
 
-from .classes import ClassTestCase, spend
+from .classes import spend
 
 BALANCE = 10
 """The balance when a test of :class:`DeployTestCase` starts."""

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
 from zlayer_consensus.errors import DomainError, OutOfSpace, TransferInProgress
-from zlayer_consensus.kv import KeyValueMachine, Put, encode
 from zlayer_consensus.node import ConsensusNode
-from zlayer_consensus.storage import FileStateMachine, InlineExecutor
 
 FREE_BYTES = 1_000_000
 
@@ -36,8 +35,11 @@ class SmallDiskCluster(DiskCluster):
         super().__init__(test, application=lambda: ({}, apply), store_settings={"reserve": reserve}, **settings)
         self.log_settings["reactor"] = None
 
-    def put(self, number: int) -> Any:
-        return ["set", f"k{number}", "v" * 1000]
+    def put(self, number: int, size: int = 1000) -> Any:
+        return ["set", f"k{number}", "v" * size]
+
+    def delete(self, number: int) -> Any:
+        return ["delete", f"k{number}"]
 
     def put_all(self, node: ConsensusNode, *numbers: int) -> None:
         """Set the keys numbered by ``range(*numbers)``."""
@@ -68,12 +70,54 @@ class SmallDiskCluster(DiskCluster):
         return number
 
 
-class SmallDiskStoreCluster(SmallDiskCluster):
-    """Nodes that run the key-value store."""
+KEYS = 200
+SETTINGS: dict[str, Any] = {
+    "snapshot_logs_since_last": 10_000,
+    "max_in_snapshot_log_to_keep": 5,
+    "low_space_bytes": 100_000,
+}
 
-    def state_machine(self, node_id: int) -> FileStateMachine:
-        machine = KeyValueMachine(history_changes=0, history_bytes=0)  # so that a deletion frees its value at once
-        return FileStateMachine("/data", machine, executor=InlineExecutor(), file_system=self.disks[node_id])
 
-    def put(self, number: int) -> Any:
-        return encode(Put(b"k%d" % number, b"v" * 1000))
+class NoFreeSpaceTestCase(SynchronousTestCase):
+    """Clusters in which no disk has a free byte."""
+
+    def filled(
+        self, kind: type[SmallDiskCluster], size: int, *, snapshot: bool = True, **settings: Any
+    ) -> SmallDiskCluster:
+        """Return a cluster with some keys, on disks without any free space.
+
+        :param snapshot: whether each node takes a snapshot first.
+        """
+        cluster = kind(self, **SETTINGS | settings)
+        cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
+        for number in range(KEYS):
+            cluster.result(cluster.leader().propose(cluster.put(number, size)))
+        cluster.settle()
+        for node in cluster.nodes.values() if snapshot else ():
+            cluster.result(node.snapshot())
+        cluster.run(3.0)
+        cluster.limit(1, 2, 3, free=0)
+        return cluster
+
+    def delete_all(self, cluster: SmallDiskCluster, then: Callable[[], object] = lambda: None) -> None:
+        """Delete every key as fast as possible, and check that no deletion is refused for lack of space.
+
+        :param then: called after each deletion.
+        """
+        for number in range(KEYS):
+            delete = cluster.delete(number * 7 % KEYS)
+            while True:
+                found = cluster.outcome(cluster.leader().propose(delete, frees_space=True, timeout=60.0), 60.0)
+                error = getattr(found, "value", None)
+                if error is None:
+                    break
+                assert isinstance(error, TransferInProgress), error
+                cluster.run(0.5)
+            then()
+        self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
+
+    def take_free_space(self, cluster: SmallDiskCluster) -> None:
+        """Let another program use up all space that has become free."""
+        for disk in cluster.disks.values():
+            disk.capacity = min(disk.capacity or 0, disk.used())

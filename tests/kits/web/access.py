@@ -15,7 +15,7 @@ from twisted.web.resource import Resource
 import zlayer_consensus as zc
 from tests.kits.examples import example
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import client_resource, host_of
+from tests.kits.web.hosts import PLAIN, client_resource, host_of
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._api import _resource
@@ -36,13 +36,15 @@ class Page(Resource):
 
 
 class AccessTestCase(SynchronousTestCase):
+    application: zc.Application = PLAIN
+
     def setUp(self) -> None:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         self.directory = temporary.name
         self.clock = Clock()
         self.clients = Clients()
-        self.node = FakeNode()
+        self.node = FakeNode(self.application)
 
     def token(self, name: str) -> str:
         return f"{name}-{name}-token-1234567890"
@@ -61,7 +63,7 @@ class AccessTestCase(SynchronousTestCase):
     def request(self, method: str, path: str, name: str = "", body: bytes = b"", **headers: str) -> Any:
         if name:
             headers["Authorization"] = f"Bearer {self.token(name)}"
-        resource = client_resource(self.node, self.node.machine, self.clock, clients=self.clients, pages=Page())
+        resource = client_resource(self.node, self.node.application, self.clock, clients=self.clients, pages=Page())
         http: Any = StubTreq(resource)
         pending = http.request(method, "http://127.0.0.1" + path, data=body, headers={"Content-Type": JSON, **headers})
         http.flush()

@@ -1,16 +1,25 @@
-"""A base class for tests of the HTTP API, against a fake node."""
+"""Base classes for tests of the HTTP API, against a fake node or real ones."""
 
 import json
 from typing import Any
-from urllib.parse import quote
 
 from treq.testing import StubTreq
 from twisted.internet.task import Clock
+from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import client_resource
-from zlayer_consensus.kv import KeyValueMachine
+from tests.kits.web.hosts import PLAIN, client_resource
+from zlayer_consensus import Application
+from zlayer_consensus.errors import (
+    DeadlineExceeded,
+    MembershipRefused,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+)
 
 JSON = {"Content-Type": "application/json", "X-ZLayer-Errors": "native"}
 
@@ -36,13 +45,15 @@ class Response:
 class ApiTestCase(SynchronousTestCase):
     """Base class for tests of the client API."""
 
+    application: Application = PLAIN
+
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = FakeNode(KeyValueMachine(), self.clock)
+        self.node = FakeNode(self.application, self.clock)
         self.serve()
 
     def serve(self) -> None:
-        self.resource = client_resource(self.node, self.node.machine, clock=self.clock)
+        self.resource = client_resource(self.node, self.node.application, clock=self.clock)
         self.http: Any = StubTreq(self.resource)  # its methods are created at run time
 
     def request(
@@ -70,7 +81,57 @@ class ApiTestCase(SynchronousTestCase):
         attributes: dict[str, Any] = response.json["attributes"]
         return attributes
 
-    def put(self, key: bytes, value: bytes) -> Response:
-        response = self.request("PUT", "/v1/kv/" + quote(key, safe=""), value)
-        self.assertEqual(response.status, 200, response.body)
-        return response
+    def assert_node_errors_are_mapped(self, method: str, path: str, body: bytes | None = None) -> None:
+        """Assert that a route responds to each error of the node with its HTTP status."""
+        for error, status in (
+            (OutcomeUnknown("the reply was lost"), 504),
+            (Overloaded("proposals", 10), 429),
+            (NodeStopped(RuntimeError("disk")), 503),
+            (DeadlineExceeded("propose", 5.0), 503),
+            (MembershipRefused("in_progress", "another one"), 409),
+            (PeerUnreachable("h:1", "refused", False), 502),
+        ):
+            self.node.failure = error
+            response = self.request(method, path, body)
+            attributes = self.assert_error(response, status, error.code)
+            self.assertEqual(attributes, error.attributes())
+            retry = "1" if status in (429, 503) else None
+            self.assertEqual(response.header("Retry-After"), retry)
+
+    def assert_unexpected_exception_is_hidden(self, method: str, path: str) -> None:
+        """Assert that a route logs an unexpected exception, and responds without its details."""
+        self.node.failure = KeyError("secret")
+        response = self.request(method, path)
+        self.assert_error(response, 500, "internal")
+        self.assertNotIn(b"secret", response.body)
+        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+
+
+class ClusterApiTestCase(SynchronousTestCase):
+    """The API on real nodes, connected by an in-memory network."""
+
+    application: Application = PLAIN
+
+    def setUp(self) -> None:
+        self.cluster = self.make_cluster()
+        self.leader = self.cluster.bootstrap(1, 2, 3).node_id
+        self.follower = min({1, 2, 3} - {self.leader})
+        self.http: dict[int, Any] = {}
+        for node_id, node in self.cluster.nodes.items():
+            self.http[node_id] = StubTreq(client_resource(node, self.application, clock=self.cluster.clock))
+
+    def make_cluster(self) -> NodeCluster:
+        return NodeCluster(self)
+
+    def request(self, node_id: int, method: str, path: str, body: bytes = b"", headers: Any = None) -> Response:
+        pending = self.http[node_id].request(method, "http://127.0.0.1" + path, data=body, headers=headers or JSON)
+        results: list[Any] = []
+        _ = pending.addBoth(results.append)
+
+        def has_response() -> bool:
+            self.http[node_id].flush()
+            return bool(results)
+
+        self.cluster.until(has_response)
+        self.assertNotIsInstance(results[0], Failure)
+        return Response(results[0], self.successResultOf(results[0].content()))

@@ -14,13 +14,12 @@ from twisted.web.resource import Resource
 from zope.interface import implementer
 
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
+from zlayer_consensus import Application
+from zlayer_consensus.client import ClusterClient
 from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import Recovering
-from zlayer_consensus.errors import (
-    ConsensusError,
-)
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.errors import ConsensusError
 
 ONE, TWO, THREE = (f"10.0.0.{each}:8000" for each in (1, 2, 3))
 TUNNEL = "127.0.0.1:9000"
@@ -49,12 +48,12 @@ class FakeCluster:
     """
 
     def __init__(self, node: FakeNode, clock: Clock) -> None:
-        self._agent = RequestTraversalAgent(client_resource(node, node.machine, clock=clock))
+        self._agent = RequestTraversalAgent(client_resource(node, node.application, clock=clock))
         self._node = node
-        self.other = FakeNode()
+        self.other = FakeNode(node.application)
         """A node of another cluster, which responds at the addresses in ``foreign``."""
         self.other.cluster_id = b"o" * 16
-        self._other_agent = RequestTraversalAgent(client_resource(self.other, self.other.machine, clock=clock))
+        self._other_agent = RequestTraversalAgent(client_resource(self.other, self.other.application, clock=clock))
         self.foreign: set[str] = set()
         self.statuses = 0
         """How often the status was requested."""
@@ -123,14 +122,16 @@ class Sink:
 
 
 class ClientTestCase(SynchronousTestCase):
+    application: Application = PLAIN
+
     def setUp(self) -> None:
         self.clock = Clock()
-        self.node = FakeNode()
+        self.node = FakeNode(self.application)
         self.cluster = FakeCluster(self.node, self.clock)
         self.client = self.make(ONE, TWO, THREE)
 
-    def make(self, *addresses: str, **options: Any) -> KeyValueClient:
-        return KeyValueClient(self.clock, addresses, agent=self.cluster, **options)
+    def make(self, *addresses: str, **options: Any) -> ClusterClient:
+        return ClusterClient(self.clock, addresses, agent=self.cluster, **options)
 
     def result(self, waiting: Deferred[Any], seconds: float = 0.0) -> Any:
         """Advance the clock by ``seconds``, and return the result of the Deferred."""

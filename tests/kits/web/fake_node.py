@@ -9,6 +9,8 @@ from typing import Any
 from twisted.internet.defer import Deferred, fail, maybeDeferred, succeed
 from twisted.internet.task import Clock
 
+from tests.kits.web.hosts import PLAIN
+from zlayer_consensus import Application
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.errors import (
     DomainError,
@@ -21,7 +23,6 @@ from zlayer_consensus.errors import (
     SessionSequenceReused,
     TransferFailed,
 )
-from zlayer_consensus.kv import TYPES, KeyValueMachine
 from zlayer_consensus.node import Applied, BackupReader, ServerInterface
 from zlayer_consensus.node._health._status import members_of
 from zlayer_consensus.raft import (
@@ -53,8 +54,9 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
     Calls are executed at once, unless ``hold`` is set, in which case they wait for :meth:`release`.
     """
 
-    def __init__(self, machine: Any = None, clock: Clock | None = None) -> None:
-        self.machine = KeyValueMachine() if machine is None else machine
+    def __init__(self, application: Application = PLAIN, clock: Clock | None = None) -> None:
+        self.application = application
+        self.machine: Any = application.make_machine()
         self.node_id = 1
         self.serving = self._runtime = self
         self.clock = clock or Clock()
@@ -201,7 +203,8 @@ class FakeNode(_AnyNode):  # type: ignore[misc]  # so that mypy accepts it as a 
 
     def propose_encoded(self, command: Any, /, **options: Any) -> Deferred[Applied]:
         applied = self.propose_with_index(command, **options)
-        return applied.addCallback(lambda each: Applied(each.index, TYPES.encode_response(each.result)))
+        encode = self.application.types.encode_response
+        return applied.addCallback(lambda each: Applied(each.index, encode(each.result)))
 
     def _outcome(self, request: Any) -> Any:
         try:

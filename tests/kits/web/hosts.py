@@ -15,8 +15,10 @@ from zlayer_consensus.daemon._api import _resource
 from zlayer_consensus.daemon._api._host import Listener, make_host
 from zlayer_consensus.daemon._api._monitoring import _status
 from zlayer_consensus.daemon._api._monitoring._components import Components
-from zlayer_consensus.kv import APPLICATION, KeyValueMachine
 from zlayer_consensus.status import Problem, Status
+
+PLAIN: Application = function_application(list[object](), list.append)
+"""An application that adds nothing to the interface."""
 
 
 def host_of(
@@ -39,12 +41,9 @@ def host_of(
 
 
 def client_resource(
-    node: ConsensusNode, machine: object, *arguments: Any, pages: IResource | None = None, **options: Any
+    node: ConsensusNode, application: Application, *arguments: Any, pages: IResource | None = None, **options: Any
 ) -> _resource.ClientResource:
-    """Return the root resource: of the store if that is the machine, and else of an application that adds nothing."""
-    application = (
-        APPLICATION if isinstance(machine, KeyValueMachine) else function_application(list[object](), list.append)
-    )
+    """Return the root resource, with the routes of the application."""
     host = host_of(node, application, *arguments, **options)
     return _resource.client_resource(host, pages, host.listener.components.history)
 

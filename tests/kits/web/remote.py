@@ -12,6 +12,8 @@ from twisted.internet.task import Clock
 from tests.kits.cli import CliTestCase
 from tests.kits.web.fake_cluster import ONE, TUNNEL, FakeCluster
 from tests.kits.web.fake_node import FakeNode, member
+from tests.kits.web.hosts import PLAIN
+from zlayer_consensus import Application
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli._cluster import _remote
 from zlayer_consensus.status import LogPosition, Status
@@ -29,9 +31,11 @@ class AutoFlushingCluster(FakeCluster):
 
 
 class RemoteTestCase(CliTestCase):
+    application: Application = PLAIN
+
     def setUp(self) -> None:
         super().setUp()
-        self.node = FakeNode()
+        self.node = FakeNode(self.application)
         self.cluster = AutoFlushingCluster(self.node, Clock())
         self.remotes: list[_remote.Remote] = []
 

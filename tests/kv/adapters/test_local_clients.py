@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.applications.counter import COUNTER
 from tests.kits.system import free_ports
 from zlayer_consensus import aio, blocking, errors, kv
 
@@ -31,3 +32,9 @@ def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listene
         node.shutdown()
         with pytest.raises(errors.ClientClosed):
             client.get("key")
+
+
+def test_local_client_refuses_a_node_of_another_application(tmp_path: Path) -> None:
+    members = [zc.InitialMember(1, f"127.0.0.1:{free_ports(1)[0]}")]
+    with blocking.Node(1, members, tmp_path, COUNTER) as node, pytest.raises(TypeError, match="key-value store"):
+        blocking.LocalClient(node)

@@ -4,19 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
-import pickle
 from pathlib import Path
-from typing import Any
 
 import pytest
 
+from tests.kits.cases.pickling import copied
 from tests.kits.network.pki import issue, write
 from zlayer_consensus import aio, blocking
 from zlayer_consensus.tls import ClientTls
-
-
-def copied(client: Any) -> Any:
-    return pickle.loads(pickle.dumps(client))
 
 
 def test_copy_of_a_used_client_has_its_cluster_and_connections_of_its_own(client: blocking.KeyValueClient) -> None:

@@ -12,11 +12,13 @@ from tests.kits.web.fake_cluster import ONE, TWO
 from tests.kits.web.remote import RemoteTestCase
 from zlayer_consensus.cli import program
 from zlayer_consensus.cli._cluster import _remote
-from zlayer_consensus.kv import Revoke, encode
+from zlayer_consensus.kv import APPLICATION, Revoke, encode
 from zlayer_consensus.kv._cli import _lease
 
 
 class KeyCommandTests(RemoteTestCase):
+    application = APPLICATION
+
     def test_get_prints_exactly_the_bytes_that_were_put(self) -> None:
         value = bytes(range(256))
         self.run_program("put", "logo", input=value)
@@ -76,6 +78,8 @@ class KeyCommandTests(RemoteTestCase):
 
 
 class DeleteCommandTests(RemoteTestCase):
+    application = APPLICATION
+
     def setUp(self) -> None:
         super().setUp()
         for key in ("a/1", "a/2", "b"):
@@ -96,6 +100,8 @@ class DeleteCommandTests(RemoteTestCase):
 class WatchCommandTests(RemoteTestCase):
     """``tests/kv/processes/test_command_line.py`` has the tests with events."""
 
+    application = APPLICATION
+
     def test_watch_of_an_empty_key_is_a_usage_error(self) -> None:
         self.run_program("watch", "", exit_code=2)
 
@@ -106,6 +112,8 @@ class WatchCommandTests(RemoteTestCase):
 
 
 class LeaseCommandTests(RemoteTestCase):
+    application = APPLICATION
+
     def test_lease_can_be_granted_listed_renewed_and_revoked(self) -> None:
         lease = int(self.run_program("lease", "grant", 60).stdout)
         self.run_program("put", "a", "b", "--lease", lease)
@@ -155,6 +163,8 @@ class LeaseCommandTests(RemoteTestCase):
 
 class LockCommandTests(RemoteTestCase):
     """``tests/kv/processes/test_command_line.py`` has the tests in which a command runs."""
+
+    application = APPLICATION
 
     def test_lock_rejects_invalid_arguments(self) -> None:
         for arguments in (

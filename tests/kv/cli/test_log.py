@@ -4,24 +4,39 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.kits.cli import (
-    CliTestCase,
-    log_in,
-    make_log,
-    put,
-    records,
-    segments,
-    write,
-)
+from tests.kits.cli import START_MS, CliTestCase, config, log_in, noop, records, segments, write
 from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus import kv
 from zlayer_consensus.kv import AsClient, Compare, Comparison, Grant, KeepAlive, Put, Target, Txn, encode
 from zlayer_consensus.raft import Entry, EntryKind
 
 
+def put(index: int, value: bytes = b"") -> Entry:
+    """Make an entry that puts a key, in client session 2."""
+    payload = encode(Put(b"key-%d" % index, value or b"value-%d" % index))
+    return Entry.make(index, 1, EntryKind.COMMAND, payload, START_MS + index, index, 2, index)
+
+
 class DumpTests(CliTestCase):
+    def make_log(self) -> None:
+        with log_in(self.data) as log:
+            write(log, config(1), noop(2))
+            for index in (3, 4, 5):
+                write(log, put(index), commit=index - 1)
+
+    def test_puts_are_masked_by_default_and_decoded_on_request(self) -> None:
+        self.make_log()
+        for arguments in ((), ("--payload", "masked"), ("--json",)):
+            shown = self.run_log("dump", self.data, *arguments).output
+            for secret in (b"value-4", b"key-4"):
+                self.assertNotIn(secret.decode(), shown)
+                self.assertNotIn(secret.hex(), shown)
+        self.assertIn("value-4", self.run_log("dump", self.data, "--payload", "decoded").output)
+        self.assertIn("value-4", self.run_log("dump", self.data, "--application", "kv").output)
+        self.run_log("dump", self.data, "--application", "kv", "--payload", "masked", exit_code=2)
+
     def test_entry_is_shown_with_all_its_fields(self) -> None:
-        make_log(self.data, 5)
+        self.make_log()
         [entry] = self.of_kind("entry", "dump", self.data, "--from", 4, "--to", 4, "--payload", "decoded")
         record = next(each for each in records(segments(self.data)[0]) if each.first == 4)
         options = {"lease": "0", "prev_kv": False, "ignore_value": False, "ignore_lease": False}
@@ -57,6 +72,20 @@ class DumpTests(CliTestCase):
         self.assertEqual(keep_alive, {"type": "KeepAlive", "lease": "7"})
         self.assertEqual(txn["success"][0]["success"][0]["value"], {"utf8": "secret"})
         self.assertEqual([each["operand"] for each in txn["compare"]], ["7", 7])
+
+
+class DiffTests(CliTestCase):
+    def test_puts_are_masked_by_default_and_decoded_on_request(self) -> None:
+        pair = (self.data, self.root / "node-2")
+        for node_id, value in ((1, b"secret-a"), (2, b"secret-b")):
+            with log_in(pair[node_id - 1], node_id) as log:
+                write(log, put(1, value))
+
+        for arguments in ((), ("--json",)):
+            self.assertNotIn("secret", self.run_log("diff", *pair, *arguments, exit_code=7).output)
+        shown = self.run_log("diff", *pair, "--payload", "decoded", exit_code=7).output
+        self.assertIn("secret-a", shown)
+        self.assertIn("secret-b", shown)
 
 
 class ReplayTests(LibraryTestCase):

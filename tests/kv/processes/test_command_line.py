@@ -19,7 +19,7 @@ from twisted.internet.testing import StringTransport
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
-from zlayer_consensus.kv import KeyValue, Put, Revoke
+from zlayer_consensus.kv import KeyValue, KeyValueClient, Put, Revoke
 from zlayer_consensus.kv._cli import _guard
 from zlayer_consensus.kv._cli._lock import _GuardChannel
 
@@ -46,11 +46,13 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 
 @pytest.mark.slow
 class LockAndWatchCommandTests(ProcessesTestCase):
+    application = "kv"
+
     async def setUp(self) -> None:  # type: ignore[override]
         self.cluster = self.new_cluster()
         self.cluster.start(1)
         await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        self.client = self.cluster.client()
+        self.client = self.cluster.connect(KeyValueClient)
         self.directory = Path(self.cluster.nodes[1].directory, "work")
         self.directory.mkdir()
 
@@ -240,6 +242,8 @@ class LockAndWatchCommandTests(ProcessesTestCase):
 
 class GuardTests(ProcessesTestCase):
     """Tests for the guard process, which runs the command of ``zconsensus lock`` and ends it if the lock is lost."""
+
+    application = "kv"
 
     def test_guard_does_not_start_command_after_the_deadline(self) -> None:
         """If ``zconsensus lock`` was suspended just before it started the guard, the lock may already be lost."""

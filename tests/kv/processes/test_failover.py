@@ -7,15 +7,17 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.kv import Put
+from zlayer_consensus.kv import KeyValueClient, Put
 
 
 class FailoverTests(ProcessesTestCase):
+    application = "kv"
+
     async def test_lock_and_watch_survive_a_killed_leader(self) -> None:
         cluster = self.new_cluster()
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client, rival = cluster.client(), cluster.client()
+        client, rival = cluster.connect(KeyValueClient), cluster.connect(KeyValueClient)
         async with client.watch(b"key") as watch:
             async with client.lock(b"lock", ttl=6) as lock:
                 waiting = rival.lock(b"lock", ttl=6).acquire()

@@ -10,11 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.testing._histories import INFINITY
 from zlayer_consensus.kv import DeleteResult, KeyValue, PutResult, RangeResult
 from zlayer_consensus.kv._simulation._versioned import VersionedRegister
-from zlayer_consensus.testing.linearizability import (
-    Operation,
-    Outcome,
-    check,
-)
+from zlayer_consensus.testing.linearizability import Operation, Outcome, check
 
 
 def versioned(*operations: tuple[float, float, str, Any, Any], key: Hashable = "x") -> list[Operation]:

@@ -15,6 +15,7 @@ from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
 
 import zlayer_consensus as zc
+from tests.kits.applications.counter import Add
 from tests.kits.applications.functions import function_application
 from tests.kits.network import pki
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
@@ -117,7 +118,7 @@ class ProcessTests(ProcessesTestCase):
         """Write until the leader's status shows these transports."""
         found = None
         for _ in range(int(WAIT_TIMEOUT * 5)):
-            await self.cluster.client().put(b"key", b"value")
+            await self.cluster.client().propose(Add())
             status = await self.cluster.status(await self.cluster.leader(WAIT_TIMEOUT))
             found = {int(key): each["transport"] for key, each in status["replication"].items()}
             if found == expected:

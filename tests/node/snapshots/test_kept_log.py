@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
-
 from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -13,28 +10,18 @@ from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster
 
 DEFAULT = zc.ConsensusConfig().max_in_snapshot_log_to_keep
 SEGMENT = 16 << 10
-
-
-@dataclass
-class Counter(zc.Replicated):
-    count: int = 0
-
-    @zc.command
-    def add(self) -> None:
-        self.count += 1
+AT_ONCE = 100
 
 
 class OlderSnapshotTests(SynchronousTestCase):
-    command: Any = ("add", "key", 1)
-
     def start(self, cluster: NodeCluster) -> None:
         self.cluster = cluster
         self.node = cluster.bootstrap(1)
 
-    def write_and_save(self, writes: int = 2 * DEFAULT, at_once: int = 100) -> int:
+    def write_and_save(self, writes: int = 2 * DEFAULT) -> int:
         """Write, and take a snapshot; return its index."""
-        for _ in range(writes // at_once):
-            self.cluster.result(gatherResults([self.node.propose(self.command) for _ in range(at_once)]))
+        for _ in range(writes // AT_ONCE):
+            self.cluster.result(gatherResults([self.node.propose(("add", "key", 1)) for _ in range(AT_ONCE)]))
         self.cluster.run(1.1)  # the node measures its log
         self.cluster.result(self.node.snapshot())
         return self.node.metrics().last_applied
@@ -70,13 +57,6 @@ class OlderSnapshotTests(SynchronousTestCase):
     def test_log_in_memory_keeps_only_the_configured_entries(self) -> None:
         self.start(NodeCluster(self))
         self.assertEqual(self.write_and_save() - DEFAULT, self.purged)
-
-    def test_log_of_a_class_keeps_only_the_configured_entries(self) -> None:
-        application = zc.Application(Counter)
-        cluster = DiskCluster(self, application=lambda: (application.make_machine(),), max_in_snapshot_log_to_keep=5)
-        cluster.application, self.command = application, Counter.add()
-        self.start(cluster)
-        self.assertEqual(self.write_and_save(20, at_once=1) - 5, self.purged)
 
     def test_disk_that_runs_short_gives_that_log_up_without_becoming_full(self) -> None:
         self.start(cluster := DiskCluster(self, low_space_bytes=200_000))

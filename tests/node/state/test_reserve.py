@@ -2,75 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
 from twisted.internet.defer import gatherResults
-from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import parts
-from tests.kits.simulated_nodes.small_disks import SmallDiskCluster, SmallDiskStoreCluster
-from zlayer_consensus._access.rights import ANYBODY
-from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace, TransferInProgress
-from zlayer_consensus.kv import Compare, Comparison, Delete, KeyValueService, Put, Target, Txn, encode
-from zlayer_consensus.kv._model import MAX_KEY_BYTES
-
-KEYS = 200
-SETTINGS: dict[str, Any] = {
-    "snapshot_logs_since_last": 10_000,
-    "max_in_snapshot_log_to_keep": 5,
-    "low_space_bytes": 100_000,
-}
+from tests.kits.simulated_nodes.small_disks import NoFreeSpaceTestCase, SmallDiskCluster
+from zlayer_consensus.errors import DeadlineExceeded, OutOfSpace
 
 
-class NoFreeSpaceTests(SynchronousTestCase):
+class NoFreeSpaceTests(NoFreeSpaceTestCase):
     """No disk has a free byte. Deletions still succeed, and the nodes turn them into free space (S-10)."""
-
-    def filled(
-        self, kind: type[SmallDiskCluster], size: int, *, snapshot: bool = True, **settings: Any
-    ) -> SmallDiskCluster:
-        """Return a cluster with some keys, on disks without any free space.
-
-        :param snapshot: whether each node takes a snapshot first.
-        """
-        cluster = kind(self, **SETTINGS | settings)
-        cluster.bootstrap(1, 2, 3)
-        cluster.run(1.0)
-        values = kind is SmallDiskStoreCluster
-        for number in range(KEYS):
-            put = encode(Put(b"k%d" % number, b"v" * size)) if values else ["set", f"k{number}", "v" * size]
-            cluster.result(cluster.leader().propose(put))
-        cluster.settle()
-        for node in cluster.nodes.values() if snapshot else ():
-            cluster.result(node.snapshot())
-        cluster.run(3.0)
-        cluster.limit(1, 2, 3, free=0)
-        return cluster
-
-    def delete_all(self, cluster: SmallDiskCluster, then: Callable[[], object] = lambda: None) -> None:
-        """Delete every key as fast as possible, and check that no deletion is refused for lack of space.
-
-        :param then: called after each deletion.
-        """
-        values = isinstance(cluster, SmallDiskStoreCluster)
-        for number in range(KEYS):
-            key = number * 7 % KEYS
-            delete: Any = encode(Delete(b"k%d" % key)) if values else ["delete", f"k{key}"]
-            while True:
-                found = cluster.outcome(cluster.leader().propose(delete, frees_space=True, timeout=60.0), 60.0)
-                error = getattr(found, "value", None)
-                if error is None:
-                    break
-                assert isinstance(error, TransferInProgress), error
-                cluster.run(0.5)
-            then()
-        self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
-
-    def take_free_space(self, cluster: SmallDiskCluster) -> None:
-        """Let another program use up all space that has become free."""
-        for disk in cluster.disks.values():
-            disk.capacity = min(disk.capacity or 0, disk.used())
 
     @pytest.mark.slow
     def test_deleting_large_values_makes_cluster_writable_again(self) -> None:
@@ -83,16 +27,9 @@ class NoFreeSpaceTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_deletions_succeed_although_other_programs_take_all_freed_space(self) -> None:
         """A node refills its own reserves with the space that it frees, before other programs can take it."""
-        for kind, size, snapshot in (
-            (SmallDiskCluster, 1000, True),
-            (SmallDiskCluster, 1000, False),
-            (SmallDiskCluster, 1, True),
-            (SmallDiskStoreCluster, 1000, True),
-            (SmallDiskStoreCluster, 1000, False),
-        ):
-            cluster = self.filled(kind, size, snapshot=snapshot)
-
-            self.delete_all(cluster, lambda cluster=cluster: self.take_free_space(cluster))  # type: ignore[misc]
+        for size, snapshot in ((1000, True), (1000, False), (1, True)):
+            cluster = self.filled(SmallDiskCluster, size, snapshot=snapshot)
+            self.delete_all(cluster, partial(self.take_free_space, cluster))
 
     @pytest.mark.slow
     def test_deletions_succeed_if_state_is_smaller_than_low_space_bytes(self) -> None:
@@ -128,17 +65,6 @@ class NoFreeSpaceTests(SynchronousTestCase):
         burst = [leader.propose(["delete", "k" * 500], frees_space=True, timeout=60.0, retry=False) for _ in range(400)]
         self.assertEqual([False] * 400, cluster.outcome(gatherResults(burst, consumeErrors=True), 60.0))
         self.assertEqual([False] * 3, [node.metrics().stopped for node in cluster.nodes.values()])
-
-    @pytest.mark.slow
-    def test_full_cluster_refuses_oversized_delete_transaction_but_accepts_largest_delete(self) -> None:
-        """A transaction that only deletes can still be too large for the space reserved for the log."""
-        cluster = self.filled(SmallDiskStoreCluster, 100)
-        cluster.until(lambda: all(node.metrics().full for node in cluster.nodes.values()))
-        cluster.run(2.0)
-        service = KeyValueService(cluster.leader())
-        large = Txn((Compare(b"k1", Target.VALUE, Comparison.LESS, bytes(1 << 20)),), (Delete(b"k1"),))
-        cluster.error(service.execute(ANYBODY, large), OutOfSpace)
-        cluster.result(service.execute(ANYBODY, Delete(b"a" * MAX_KEY_BYTES, b"b" * MAX_KEY_BYTES)))
 
     @pytest.mark.slow
     def test_full_followers_accept_first_entry_of_new_leader(self) -> None:

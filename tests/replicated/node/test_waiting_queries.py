@@ -1,71 +1,29 @@
-"""Tests for ``watch``, and for ``wait_until`` with a query."""
+"""Tests for ``watch`` and ``wait_until`` with the queries of a class."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
 import pytest
-from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 import zlayer_consensus as zc
-from tests.kits.applications.queue_class import DURING_EVALUATION, Queue
+from tests.kits.applications.queue_class import Queue
+from tests.kits.applications.queue_machine import DURING_EVALUATION
+from tests.kits.cases import waiting_queries
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.classes import ClassTestCase, spend
 from tests.kits.simulated_nodes.live_queries import Follower
-from zlayer_consensus._calls.read_sets import ANY_WRITE, LiveResult, ReadSet
 from zlayer_consensus.sqlite import ReplicatedDatabase
 from zlayer_consensus.testing import Cluster
 
 
-class WaitingTests(ClassTestCase):
-    def setUp(self) -> None:
-        self.addCleanup(DURING_EVALUATION.clear)
-        self.leader = self.start(Queue, 1, 2, 3)
-        self.follower = self.cluster.followers()[0]
+class WaitingTests(waiting_queries.WaitingCases, ClassTestCase):
+    application = calls = Queue
 
-    def evaluations(self) -> int:
-        return self.follower.metrics().methods["matching"].calls
-
-    def wait(self, evaluate: Callable[[ReadSet], Deferred[bytes]]) -> Deferred[bytes]:
-        waiting: Deferred[LiveResult] = self.follower._runtime.running().live.wait("key", "any", evaluate, b"")
-        return waiting.addCallback(lambda result: result.data)
-
-    def test_equal_queries_share_an_evaluation_and_each_caller_gets_its_own_copy(self) -> None:
-        waits = [self.follower.wait_until(Queue.matching(prefix)) for prefix in ["a"] * 100 + ["b"]]
-        self.cluster.run(1)
-        self.assertEqual((self.evaluations(), self.follower.metrics().waiting_queries), (2, len(waits)))
-        self.propose(Queue.put(["a1"]))
-        results = [self.cluster.result(each) for each in waits[:100]]
-        self.assertEqual((results, len(set(map(id, results)))), ([["a1"]] * 100, 100))
-        self.cluster.run(1)
-        self.assertNoResult(waits[100])
-        # Each of the two different queries has been evaluated once more.
-        self.assertEqual((self.evaluations(), self.follower.metrics().waiting_queries), (4, 1))
-        waits[100].cancel()
-        self.failureResultOf(waits[100], CancelledError)
-        self.assertEqual(self.follower.metrics().waiting_queries, 0)
-
-    def test_nothing_is_evaluated_again_while_the_state_is_unchanged(self) -> None:
-        for _ in range(3):
-            self.cluster.error(self.follower.wait_until(Queue.matching(), timeout=2), zc.DeadlineExceeded)
-            self.cluster.result(self.leader.check_writes())
-        self.assertEqual(self.evaluations(), 1)
-
-    def test_member_that_is_cut_off_does_not_return_what_has_been_undone_before_the_call(self) -> None:
-        self.propose(Queue.put(["old"]))
-        self.cluster.settle()
-        self.cluster.isolate(self.follower)
-        self.propose(Queue.put([]))
-        waiting = self.follower.wait_until(Queue.matching())
-        self.cluster.run(60)
-        self.cluster.network.heal()
-        self.cluster.run(5)
-        self.assertNoResult(waiting)
-        self.propose(Queue.put(["new"]))
-        self.assertEqual(self.cluster.result(waiting), ["new"])
+    def runs_at(self, node: zc.ConsensusNode) -> int:
+        return node.metrics().methods["matching"].calls
 
     def test_wait_goes_on_through_a_failover_and_is_ended_by_a_timer(self) -> None:
         waiting = self.follower.wait_until(Queue.matching())
@@ -73,92 +31,10 @@ class WaitingTests(ClassTestCase):
         self.kill(self.leader.node_id)
         self.assertEqual(self.cluster.result(waiting), ["late"])
 
-    def test_refusal_bug_and_stop_end_the_wait(self) -> None:
-        for jobs, error in ((["closed"], zc.DomainError), ([""], zc.CallFailed)):
-            self.propose(Queue.put([]))
-            waiting = self.follower.wait_until(Queue.matching())
-            self.propose(Queue.put(jobs))
-            self.cluster.error(waiting, error)
-        self.propose(Queue.put([]))
-        waiting = self.follower.wait_until(Queue.matching())
-        self.cluster.run(1)
-        self.cluster.stop(self.follower.node_id)
-        self.failureResultOf(waiting, zc.NodeStopped)
-
-    def test_evaluations_that_change_nothing_take_a_tenth_of_the_time_under_constant_writes(self) -> None:
-        def take_time() -> None:
-            self.cluster.clock.rightNow += 0.01
-
-        DURING_EVALUATION.append(take_time)
-        waits = [self.follower.wait_until(Queue.matching(str(number))) for number in range(20)]
-        self.cluster.run(1)
-        self.propose(Queue.put(["first"]))
-        self.cluster.until(lambda: self.evaluations() == 40)
-        started = self.cluster.clock.seconds()
-        while self.cluster.clock.seconds() < started + 5:
-            self.propose(Queue.put([f"at {self.cluster.clock.seconds()}"]))
-        # A tenth of 5 s is enough for 50 evaluations. The 40 before were two for each query.
-        self.assertIn(self.evaluations() - 40, range(40, 53))
-        self.propose(Queue.put([str(number) for number in range(20)]))
-        for each in waits:
-            self.cluster.result(each)
-
-    def test_evaluation_that_times_out_is_repeated_and_its_callers_go_on_waiting(self) -> None:
-        outcomes: list[Deferred[bytes]] = [succeed(b"true"), fail(zc.DeadlineExceeded("query", 5))]
-        self.assertEqual(self.cluster.result(self.wait(lambda _: outcomes.pop())), b"true")
-        self.assertIn("a live query", "".join(self.lines))
-
     def test_query_on_fields_that_never_returns_ends_the_wait_and_pauses_the_member_once(self) -> None:
         DURING_EVALUATION.append(lambda: spend(inf))
         error = self.cluster.error(self.follower.wait_until(Queue.matching()), zc.CallFailed, 6)
         self.assertEqual((error.exception, self.evaluations()), ("TimeoutError", 1))
-
-    def test_queries_that_have_timed_out_before_their_first_result_run_one_at_a_time(self) -> None:
-        running: list[Deferred[bytes]] = []
-
-        def evaluate(_reads: ReadSet) -> Deferred[bytes]:
-            running.append(Deferred())
-            return running[-1]
-
-        for key in range(4):
-            _ = self.follower._runtime.running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
-        self.cluster.run(0.1)
-        for _ in range(4):
-            running.pop().errback(zc.DeadlineExceeded("query", 5))
-        self.cluster.run(2)
-        self.assertEqual(len(running), 1)  # a database has only four threads for all queries
-
-    def test_slow_evaluation_delays_no_other_query(self) -> None:
-        slow: Deferred[bytes] = Deferred()
-        _ = self.wait(lambda _: slow).addErrback(lambda _: None)
-        self.propose(Queue.put(["job"]))
-        self.cluster.result(self.follower.wait_until(Queue.matching()), 0.1)
-
-    def test_evaluation_is_cancelled_when_its_last_caller_has_left(self) -> None:
-        evaluation: Deferred[bytes] = Deferred()
-        waiting = self.wait(lambda _: evaluation)
-        self.cluster.run(0.1)
-        waiting.cancel()
-        self.failureResultOf(waiting, CancelledError)
-        self.assertTrue(evaluation.called)
-
-    def test_evaluation_in_a_thread_does_not_serve_a_caller_that_has_come_after_a_write_since_its_start(self) -> None:
-        evaluations: list[Deferred[bytes]] = []
-
-        def evaluate(reads: ReadSet) -> Deferred[bytes]:
-            reads.add(ANY_WRITE)
-            evaluations.append(Deferred())
-            return evaluations[-1]
-
-        early = self.wait(evaluate)
-        self.cluster.run(0.1)
-        self.propose(Queue.put(["job"]))
-        self.cluster.settle()
-        late = self.wait(evaluate)
-        for result in (b"old", b"new"):
-            evaluations[-1].callback(result)
-            self.cluster.run(30)
-        self.assertEqual((self.successResultOf(early), self.successResultOf(late)), (b"old", b"new"))
 
 
 @dataclass
@@ -214,7 +90,7 @@ class TestLiveQueries:
     def test_nothing_is_left_when_the_loop_has_been_left(self, rooms: Any) -> None:
         with Cluster(rooms, size=1) as cluster:
             assert next(cluster.watch(rooms.text(1))) == ""
-            parts: Any = cluster.node()._runtime.running()
+            parts: Any = cluster.node()._running()
             cluster.advance(11)  # a query that nobody waits for is dropped within 10 s
             assert (parts.live._queries, parts.live._readers, parts.applied.machine._written) == ({}, {}, None)
             cluster.propose(rooms.say(1, "unseen"))

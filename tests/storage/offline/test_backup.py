@@ -26,7 +26,7 @@ from tests.kits.storage.backups import POINT, Parts, real_snapshot
 from tests.kits.storage.crashes import power_failures
 from tests.kits.storage.log_store import result
 from tests.kits.web.api import ApiTestCase
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus._http import Outflow
 from zlayer_consensus.errors import NodeStopped, NotLeader, StorageCorrupt, StorageFailed, StorageFull
@@ -415,7 +415,7 @@ class NodeBackupTests(NodeTestCase):
         self.assertEqual("not_leader", self.cluster.error(node.backup(self.fail, stale=True)).code)
 
     def test_real_node_serves_a_valid_backup_over_http(self) -> None:
-        http: Any = StubTreq(client_resource(self.leader, self.leader.machine, self.cluster.clock))
+        http: Any = StubTreq(client_resource(self.leader, PLAIN, self.cluster.clock))
         asked = http.get("http://127.0.0.1/v1/backup")
         body: Any = asked.addCallback(lambda response: response.content())
         self.cluster.until(lambda: http.flush() or bool(body.called and not body.paused))

@@ -14,7 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus.daemon._api._monitoring import _history
 from zlayer_consensus.daemon._api._monitoring._components import Components
@@ -78,7 +78,7 @@ class EventStreamTests(SynchronousTestCase):
         self.serve(Components(site=self.site))
 
     def serve(self, components: Components) -> None:
-        client_resource(self.node, self.node.machine, self.cluster.clock, components).serve_at(self.site)
+        client_resource(self.node, PLAIN, self.cluster.clock, components).serve_at(self.site)
 
     def watch(self, headers: str = "", method: str = "GET") -> Watcher:
         watcher = Watcher(self.site, headers, method)
@@ -110,7 +110,7 @@ class EventStreamTests(SynchronousTestCase):
         """The command line client uses ``/v1/cluster`` instead of the event stream."""
         isolated = next(each for each in self.cluster.followers() if each is not self.node)
         self.cluster.isolate(isolated)
-        http: Any = StubTreq(client_resource(self.node, self.node.machine, self.cluster.clock))
+        http: Any = StubTreq(client_resource(self.node, PLAIN, self.cluster.clock))
         pending = http.get("http://127.0.0.1/v1/cluster")
         self.cluster.run(2.5)
         http.flush()

@@ -35,7 +35,7 @@ from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._process._gc import CollectorStats
 from zlayer_consensus.errors import DomainError
-from zlayer_consensus.kv import Compact, Grant, KeyValueMachine, Put, Watch
+from zlayer_consensus.kv import APPLICATION, Compact, Grant, KeyValueMachine, Put, Watch
 from zlayer_consensus.network import Traffic
 from zlayer_consensus.status import (
     CallStatus,
@@ -207,7 +207,7 @@ class ClusterTests(SynchronousTestCase):
 
 def families() -> list[Metric]:
     """Return all metrics that a node can have."""
-    clock, node, times, calls = Clock(), FakeNode(), Histogram(), CallStatus()
+    clock, node, times, calls = Clock(), FakeNode(APPLICATION), Histogram(), CallStatus()
     times.add(1.0)
     calls.round_trips.add(1.0)
     present = structs.replace(

@@ -16,15 +16,18 @@ from twisted.web.server import Site
 
 from tests.kits.web.access import ALL, JSON, AccessTestCase, Page
 from tests.kits.web.heads import head_for
-from tests.kits.web.hosts import client_resource
+from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus.daemon import _api as api
 from zlayer_consensus.daemon._api._host import RESERVED
 from zlayer_consensus.daemon._api._web._routes import routes_of
 from zlayer_consensus.errors import ConfigError
+from zlayer_consensus.kv import APPLICATION
 
 
 class ClusterIdTests(AccessTestCase):
+    application = APPLICATION
+
     def test_request_for_another_cluster_is_refused_before_authentication(self) -> None:
         """The client is not authenticated, so the refusal must not reveal this cluster's id."""
         self.add("shop", write=ALL)
@@ -39,7 +42,7 @@ class ClusterIdTests(AccessTestCase):
 
 class BackupTests(AccessTestCase):
     def test_backup_limit_applies_to_each_client_separately(self) -> None:
-        http: Any = StubTreq(client_resource(self.node, self.node.machine, clients=self.clients))
+        http: Any = StubTreq(client_resource(self.node, self.node.application, clients=self.clients))
         self.node.hold = True
 
         def request(name: str) -> Any:
@@ -56,6 +59,7 @@ class BackupTests(AccessTestCase):
 class EveryRouteTests(AccessTestCase):
     """These tests enumerate all routes, so that a new route cannot be forgotten."""
 
+    application = APPLICATION
     PUBLIC = ("/health", "/ready")
     FOR_EVERY_CLIENT = ("/metrics", "/v1/status", "/v1/cluster", "/v1/members", "/v1/events")
     PREFLIGHT = ("OPTIONS", "/v1/events")
@@ -97,7 +101,7 @@ class EveryRouteTests(AccessTestCase):
 
     def test_node_without_the_store_checks_the_token_before_responding_404(self) -> None:
         self.add("writer", read=ALL, write=ALL)
-        http: Any = StubTreq(client_resource(self.node, None, self.clock, clients=self.clients))
+        http: Any = StubTreq(client_resource(self.node, PLAIN, self.clock, clients=self.clients))
 
         def code(method: str, path: str, name: str) -> int:
             headers = {"Authorization": f"Bearer {self.token(name)}"}
@@ -141,9 +145,13 @@ class EveryRouteTests(AccessTestCase):
 class BodyTests(AccessTestCase):
     """A request body is read only if the client has the right to use it (A-01, A-04)."""
 
+    application = APPLICATION
+
     def setUp(self) -> None:
         super().setUp()
-        self.resource = client_resource(self.node, self.node.machine, self.clock, clients=self.clients, pages=Page())
+        self.resource = client_resource(
+            self.node, self.node.application, self.clock, clients=self.clients, pages=Page()
+        )
 
     def status(self, method: str, path: str, name: str = "", **headers: str) -> int:
         """Return the status with which a request is refused before its body is read, or 0 if it is accepted."""
@@ -188,6 +196,8 @@ class BodyTests(AccessTestCase):
 
 
 class PrefixTests(AccessTestCase):
+    application = APPLICATION
+
     def setUp(self) -> None:
         super().setUp()
         self.add("app", read=(b"app/", b"\xff"), write=(b"app/own/",))
@@ -252,6 +262,8 @@ class PrefixTests(AccessTestCase):
 
 
 class TokenTests(AccessTestCase):
+    application = APPLICATION
+
     def test_wrong_token_gets_401(self) -> None:
         """An almost correct token, another scheme and non-ASCII characters are all refused (A-01)."""
         self.add("reader", read=ALL)
@@ -318,7 +330,7 @@ class TokenTests(AccessTestCase):
         """Idle connections, and requests that use the client's other token, stay open."""
         old, new = self.token("old"), self.token("new")
         self.clients.add(Principal("reader", {Right.READ: ALL}), self.write("file", old, new))
-        site = Site(client_resource(self.node, self.node.machine, self.clock, clients=self.clients))
+        site = Site(client_resource(self.node, self.node.application, self.clock, clients=self.clients))
 
         def connect(path: str, token: str) -> StringTransport:
             channel: Any = site.buildProtocol(None)

@@ -9,13 +9,16 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.web.access import Page
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
+from zlayer_consensus.kv import APPLICATION
 from zlayer_consensus.raft import ChangeAddress
 
 
 class BrowserTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.node = FakeNode()
-        self.resource = client_resource(self.node, self.node.machine, allowed_hosts=["Store.example."], pages=Page())
+        self.node = FakeNode(APPLICATION)
+        self.resource = client_resource(
+            self.node, self.node.application, allowed_hosts=["Store.example."], pages=Page()
+        )
 
     def status_of(
         self, method: str, path: str, headers: dict[str, str] | None = None, host: str = "127.0.0.1:8001"

@@ -28,6 +28,7 @@ from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
+from zlayer_consensus.kv import APPLICATION
 
 HOST = b"Host: localhost"
 TOKEN = "reader-token-1234567890"
@@ -44,10 +45,10 @@ class Listener:
 
     def __init__(self, direct: bool, clients: Clients | None = None) -> None:
         self.clock = Clock()
-        self.node = FakeNode()
+        self.node = FakeNode(APPLICATION)
         self.site = client_site(parse(BOOTSTRAP), self.clock, 100, TimeBudget(self.clock))
         root = client_resource(
-            self.node, self.node.machine, self.clock, components=Components(site=self.site), clients=clients
+            self.node, self.node.application, self.clock, components=Components(site=self.site), clients=clients
         )
         root.serve_at(self.site)
         if not direct:

@@ -24,15 +24,18 @@ from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._api._mount import MountedResource
 from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
+from zlayer_consensus.kv import APPLICATION
 
 
 class RouteTestCase(AccessTestCase):
+    application = APPLICATION
+
     def setUp(self) -> None:
         super().setUp()
         self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, TimeBudget(self.clock))
         components = Components(site=self.site)
         self.resource = client_resource(
-            self.node, self.node.machine, self.clock, components, clients=self.clients, pages=Page()
+            self.node, self.node.application, self.clock, components, clients=self.clients, pages=Page()
         )
         self.resource.serve_at(self.site)
 
