@@ -1,4 +1,9 @@
-"""The tests. A folder with the name of a package of the product tests that package. The other folders are:
+"""The tests. A folder with the name of a package of the product tests that package.
+
+``kv``, ``replicated`` and ``sqlite`` have all tests of the applications, also those of their commands, routes,
+simulation and real processes. ``raft``, ``storage``, ``network`` and ``node`` have to pass without the applications.
+
+The other folders are:
 
 ``interface``
     what all nodes and clients have in common.
@@ -19,7 +24,8 @@
 ``fuzz``, ``mutants``
     random input for all decoders, and deliberate bugs that the simulator has to find.
 ``kits``
-    helpers that several test modules share.
+    helpers that several test modules share. Those for the store or for classes have modules of their own, and no other
+    imports an application. ``kits/cases`` has the tests that run both on a state machine and on a class.
 """
 
 import resource
