@@ -19,7 +19,7 @@ from pydantic import AfterValidator, BaseModel
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, spend
+from tests.kits.simulated_nodes.classes import ClassTestCase, TimedWorker, processor_of, spend
 from tests.kits.simulated_nodes.node_cluster import parts
 from tests.kits.turns import turn
 from zlayer_consensus._access.rights import ANYBODY, Principal
@@ -169,7 +169,7 @@ class ConversionTests(LargeCallCase):
         self.assertEqual(constructed, [])
 
     def test_constructors_of_a_query_that_is_to_be_forwarded_run_in_a_worker(self) -> None:
-        with patch.object(type(parts(self.node).processor.release), "is_superseded", True):
+        with patch.object(type(processor_of(self.node).release), "is_superseded", True):
             query = self.send("echo", [{}])
             self.cluster.run(0.2)
             self.assertNoResult(query)

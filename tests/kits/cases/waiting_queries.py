@@ -31,7 +31,7 @@ class WaitingCases(ApplicationTestCase):
         return self.runs_at(self.follower)
 
     def wait(self, evaluate: Callable[[ReadSet], Deferred[bytes]]) -> Deferred[bytes]:
-        waiting: Deferred[LiveResult] = self.follower._running().live.wait("key", "any", evaluate, b"")
+        waiting: Deferred[LiveResult] = self.follower._runtime.running().live.wait("key", "any", evaluate, b"")
         return waiting.addCallback(lambda result: result.data)
 
     def test_equal_queries_share_an_evaluation_and_each_caller_gets_its_own_copy(self) -> None:
@@ -111,7 +111,7 @@ class WaitingCases(ApplicationTestCase):
             return running[-1]
 
         for key in range(4):
-            _ = self.follower._running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
+            _ = self.follower._runtime.running().live.wait(key, "endless", evaluate, b"").addErrback(lambda _: None)
         self.cluster.run(0.1)
         for _ in range(4):
             running.pop().errback(zc.DeadlineExceeded("query", 5))

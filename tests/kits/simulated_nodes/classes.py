@@ -16,10 +16,12 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 import zlayer_consensus as zc
+from zlayer_consensus.replicated._node._processor import EvaluatingProcessor
 from zlayer_consensus.sqlite._connections import ThreadReader
 from zlayer_consensus.storage import IExecutor, InlineExecutor
 
 from .applications import ApplicationTestCase
+from .node_cluster import parts
 
 _T = TypeVar("_T")
 _SPENT: list[tuple[float, bool]] = []
@@ -143,3 +145,10 @@ class Ledger(zc.Replicated):
     @zc.query
     def last(self) -> list[int]:
         return self.numbers
+
+
+def processor_of(node: zc.ConsensusNode) -> EvaluatingProcessor:
+    """Return the processor of a node that runs a class."""
+    processor = parts(node).processor
+    assert isinstance(processor, EvaluatingProcessor)
+    return processor

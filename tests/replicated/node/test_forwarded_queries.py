@@ -11,10 +11,10 @@ from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults
 from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import spend
+from tests.kits.simulated_nodes.classes import processor_of, spend
 from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.live_queries import Follower
-from tests.kits.simulated_nodes.node_cluster import envelope_from, parts, problems_of
+from tests.kits.simulated_nodes.node_cluster import envelope_from, problems_of
 from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, NotLeader, Overloaded, PeerRefused, PeerUnreachable
@@ -125,7 +125,7 @@ class FieldsTests(DeployTestCase):
     def test_query_goes_to_the_next_leader_if_the_first_never_replies(self) -> None:
         old = self.migrate()
         self.install(1, "cents")
-        self.patch(parts(self.nodes[2]).processor._forwarded, "_answer_here", lambda call: Deferred())
+        self.patch(processor_of(self.nodes[2])._forwarded, "_answer_here", lambda call: Deferred())
         query = old.query(Account.balance())
         self.cluster.run(1)
         self.cluster.result(self.nodes[2].transfer_leadership(1))
@@ -225,7 +225,7 @@ class WindowTests(TrafficTestCase):
 
     def hold_crawls(self, node: zc.ConsensusNode) -> None:
         """Let ``crawl`` go on for ever, in a thread of its own."""
-        processor = parts(node).processor
+        processor = processor_of(node)
         answer = processor._answer_here
         self.patch(
             processor._forwarded,
@@ -249,7 +249,7 @@ class WindowTests(TrafficTestCase):
         self.hold_crawls(self.leader)
         slow = self.old.query(Faults.crawl(1))
         self.cluster.run(0.2)
-        [sent] = parts(self.old).processor._forwarded._sent.values()
+        [sent] = processor_of(self.old)._forwarded._sent.values()
         quick = self.old.query(Account.balance(), timeout=1)
         sent.rpc.cancel()
         self.assertEqual((self.cluster.result(quick), self.failures([slow])), (BALANCE, 1))
@@ -275,7 +275,7 @@ class SenderTests(TrafficTestCase):
         self.cluster.error(asking, NotLeader)
 
     def test_number_and_size_of_waiting_queries_are_limited(self) -> None:
-        queries = parts(self.old).processor._forwarded
+        queries = processor_of(self.old)._forwarded
         self.patch(queries, "_config", attrs.evolve(queries._config, _max_pending_reads=3))
         *accepted, refused = (self.old.serving.query_encoded(Account.balance(), 1, stale=False) for _ in range(4))
         self.failureResultOf(refused, Overloaded)
@@ -292,7 +292,7 @@ class SenderTests(TrafficTestCase):
         self.assertEqual(self.cluster.result(gatherResults(queries)), [BALANCE + 1] * 20)
 
     def test_only_an_overload_or_a_timeout_at_the_leader_ends_a_query(self) -> None:
-        processor = parts(self.leader).processor
+        processor = processor_of(self.leader)
         answer, errors = processor._answer_here, [Overloaded("queries", 1), NodeStopped(), DeadlineExceeded("query", 1)]
         self.patch(processor._forwarded, "_answer_here", lambda call: fail(errors.pop()) if errors else answer(call))
         for kind in (DeadlineExceeded, Overloaded):
@@ -327,7 +327,7 @@ class LeaderTests(TrafficTestCase):
         self.assertEqual(self.cluster.result(self.ask(self.leader)).error, "not_leader")
 
     def test_query_is_not_forwarded_again_if_a_migration_overtakes_it_at_the_leader(self) -> None:
-        processor, answered = parts(self.leader).processor, Deferred[bytes]()
+        processor, answered = processor_of(self.leader), Deferred[bytes]()
         self.patch(processor._forwarded, "_answer_here", lambda call: answered)
         asked = self.ask(self.leader)
         self.deploy(1, "cents", "notes", Faults)
@@ -371,8 +371,8 @@ class AbandonedQueryTests(TrafficTestCase):
         self.assertEqual(self.open, 1)
         self.assertEqual(self.cluster.result(wanted), 1)
         [wanted] = self.crawl(2)
-        [(_, digest)] = parts(self.leader).processor._forwarded._served.values()
-        parts(self.leader).processor._forwarded.abandon(1, AbandonRequest(digest))
+        [(_, digest)] = processor_of(self.leader)._forwarded._served.values()
+        processor_of(self.leader)._forwarded.abandon(1, AbandonRequest(digest))
         self.assertEqual((self.cluster.result(wanted), self.requests[QueryRequest]), (2, 3))
 
     def test_request_to_end_a_query_is_repeated_if_it_has_overtaken_that(self) -> None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
+from tests.kits.simulated_nodes.classes import processor_of
 from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
@@ -92,7 +93,7 @@ class FieldsTests(DeployTestCase):
 
     def test_member_that_has_restarted_has_no_rank_until_it_has_reported_its_release(self) -> None:
         self.cluster.run(1)
-        releases: Any = parts(self.nodes[1]).processor.release
+        releases: Any = processor_of(self.nodes[1]).release
         for _ in range(2):
             self.assertEqual(releases.rank_voters().keys(), {1, 2, 3})
             releases.restarted(2)
@@ -102,7 +103,7 @@ class FieldsTests(DeployTestCase):
     def test_failed_release_is_ready_while_the_voters_with_a_better_one_cannot_lead(self) -> None:
         new = self.deploy(2, "bug")
         for node_id in (1, 3):
-            releases: Any = parts(self.nodes[node_id]).processor.release
+            releases: Any = processor_of(self.nodes[node_id]).release
             self.patch(releases, "status", lambda status=releases.status: replace(status(), can_lead=False))
         self.failures(new.propose(Account.deposit(1)) for _ in range(5))
         self.assertEqual((self.ready(), bool(release_of(new).failure), new.is_leader), ([1, 2, 3], True, True))
@@ -135,7 +136,7 @@ class FieldsTests(DeployTestCase):
         self.assertEqual([later - earlier >= pause for earlier, later in pairwise(times)], [True, True])
 
     def test_failed_release_runs_no_migration_while_a_voter_is_silent_and_forwards_queries(self) -> None:
-        processor: Any = parts(self.nodes[1]).processor
+        processor: Any = processor_of(self.nodes[1])
         processor.release.probation._decide(release_of(self.install(2, "cents")).id, Trial(3, "it has crashed"))
         self.cluster.run(0.5)
         self.assert_does_not_migrate(self.leave_alone("cents"))

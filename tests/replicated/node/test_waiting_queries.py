@@ -90,7 +90,7 @@ class TestLiveQueries:
     def test_nothing_is_left_when_the_loop_has_been_left(self, rooms: Any) -> None:
         with Cluster(rooms, size=1) as cluster:
             assert next(cluster.watch(rooms.text(1))) == ""
-            parts: Any = cluster.node()._running()
+            parts: Any = cluster.node()._runtime.running()
             cluster.advance(11)  # a query that nobody waits for is dropped within 10 s
             assert (parts.live._queries, parts.live._readers, parts.applied.machine._written) == ({}, {}, None)
             cluster.propose(rooms.say(1, "unseen"))
