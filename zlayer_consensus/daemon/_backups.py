@@ -136,7 +136,8 @@ class ScheduledBackups:
 
         def check() -> None:
             nonlocal seen
-            before, seen = seen, progress()
+            before = seen
+            seen = progress()
             if seen == before:
                 self._failed(f"the backup has waited for {what} for more than {_STALL_SECONDS:.0f} s")
 
@@ -154,7 +155,8 @@ class ScheduledBackups:
         return result
 
     async def _take_if_due(self) -> None:
-        metrics, period = self._node.metrics(), self.interval_seconds
+        metrics = self._node.metrics()
+        period = self.interval_seconds
         if not metrics.ready:
             return
         time = int(self._wall_clock())
@@ -169,7 +171,8 @@ class ScheduledBackups:
             return
         now = self._clock.seconds()
         if due != self._due:
-            self._due, self._due_since = due, now
+            self._due = due
+            self._due_since = now
         turn = [each.node_id for each in metrics.members].index(metrics.node_id)
         if self._skip:
             self._skip -= 1
@@ -177,7 +180,8 @@ class ScheduledBackups:
             self._skip, self._next_skip = self._next_skip, min(2 * self._next_skip + 1, _MAX_SKIPPED)
             await self._take(_name(cluster, due), f".{metrics.name}.tmp")
             await self._run(self._delete_old, latest)
-            self.last, self.problem = await self._run(self._newest, latest), ""
+            self.last = await self._run(self._newest, latest)
+            self.problem = ""
             self._skip = self._next_skip = 0
 
     async def _take(self, name: str, suffix: str) -> None:
@@ -232,7 +236,8 @@ class ScheduledBackups:
         if os.stat(directory).st_dev != os.stat(self._data_dir).st_dev:
             return
         # Twice as much as the node needs, because its log grows meanwhile.
-        needed, free = size + 2 * node_needs, RealFileSystem().free(directory)
+        needed = size + 2 * node_needs
+        free = RealFileSystem().free(directory)
         if free < needed:
             raise OSError(
                 f"a backup of {size} bytes would fill the disk of the data directory: {free} bytes are free, and "

@@ -421,7 +421,9 @@ class NodeService(Service, Generic[Request, Response, State]):
     # Starting
 
     async def _start(self) -> None:
-        config, node, clients = self._config, self.node, self._host.listener.clients
+        config = self._config
+        node = self.node
+        clients = self._host.listener.clients
         await self._peer_listener.listening()
         self._log_settings()
         await self._disk.run(_make_directory, config.data_dir)
@@ -474,7 +476,8 @@ class NodeService(Service, Generic[Request, Response, State]):
     async def _check_cluster_mark(self) -> None:
         """Record that a log store of the program belongs to a cluster, or refuse it if it has lost that."""
         if "log" in self._own_stores and not is_in_memory(store := self._log_store):
-            has_cluster, location = bool(self.node.cluster_id), getattr(store, "location", "the log")
+            has_cluster = bool(self.node.cluster_id)
+            location = getattr(store, "location", "the log")
             await self._disk.run(check_cluster_mark, self._config.data_dir, location, has_cluster)
 
     def _log_settings(self) -> None:
@@ -495,7 +498,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         for line in config.warnings:  # trial takes an event with the field "warning" for one of Python's, and fails
             _log.info("{line}", line=line)
         for name, bound in self._bound.items():
-            endpoint, address = getattr(config, f"{name}_endpoint"), getattr(config, f"{name}_address")
+            endpoint = getattr(config, f"{name}_endpoint")
+            address = getattr(config, f"{name}_address")
             near = loopback_warning(endpoint, getattr(bound, "host", ""), address)
             if near is not None:
                 _log.warn("listen.{name}: {near}", name=name, near=near)
@@ -589,7 +593,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             if self.error is None:
                 self.error = result.value
         self._stopped = True
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for waiter in waiters:
             if not waiter.called:  # else it was cancelled
                 waiter.callback(self.error)

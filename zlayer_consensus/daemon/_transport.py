@@ -159,7 +159,8 @@ class TcpTransport:
 
     async def listen(self, service: IRaftService, endpoint: str) -> IAddress:
         """See ``ITransport``. It does not wait, so the port is bound before the process drops its privileges."""
-        config, reactor = self._config, self._reactor
+        config = self._config
+        reactor = self._reactor
         site = raft_site(
             service,
             reactor,
@@ -201,7 +202,8 @@ class _QuicTransport(TcpTransport):
 
     async def listen(self, service: IRaftService, endpoint: str) -> IAddress:
         """See ``ITransport``."""
-        bound, tls = await super().listen(service, endpoint), self._config.peer_tls
+        bound = await super().listen(service, endpoint)
+        tls = self._config.peer_tls
         assert isinstance(bound, IPv4Address | IPv6Address) and tls is not None  # the configuration ensures both
         try:
             self._udp = self._listen_udp(service, self._reactor, bound.port, bound.host, tls=tls, traffic=self.traffic)

@@ -76,7 +76,8 @@ class Runtime:
         make_worker: Callable[[str], Worker] | None,
     ) -> None:
         self.me = me
-        self.application, self.types = application, application.types
+        self.application = application
+        self.types = application.types
         self.machine = verify_machine(state_machine.machine)
         check_pair(log_store, state_machine)
         declaration = declaration_of(application, self.machine)
@@ -85,7 +86,8 @@ class Runtime:
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         make_worker = make_worker or workers_for(clock)
-        reactor, clock = clock, monotonic(clock)
+        reactor = clock
+        clock = monotonic(clock)
         self.clock: IReactorTime = clock
         """Monotonic time. Unlike those of the context's clock, its timers outlive the node."""
         events = RecentEvents()
@@ -123,7 +125,8 @@ class Runtime:
         self._watchdog = Watchdog(self.node, reactor, self._probe)
 
     async def _start(self) -> None:
-        node, me = self.node, self.me
+        node = self.node
+        me = self.me
         log_store, store, network = checked(node, self.log_store, self.store, self.network)
         self._opened = True
         self._probe.start()

@@ -215,7 +215,8 @@ class Listener:
 
 def make_host(application: Application, node: ConsensusNode, budget: TimeBudget, listener: Listener) -> Host:
     """Return the host of a node, after the application's ``setup``, whose exceptions pass through."""
-    host, types = Host(node, budget, listener), application.types
+    host = Host(node, budget, listener)
+    types = application.types
     if types.client_commands is not None or types.client_queries is not None:
         calls = listener.calls = ApplicationCalls(node, application)
         listener.json_calls = JsonCalls(node, calls, types, listener.config.effective_proposal_timeout)

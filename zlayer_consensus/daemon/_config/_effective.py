@@ -57,7 +57,8 @@ def effective_config(config: NodeConfig) -> EffectiveConfig:
     if config.name not in ("", name):
         note("node.name", config.name, f"the cluster knows this node as {name}")
     if identity.origin:
-        original, given = decode_members(identity.origin)[0], config.consensus.cluster_name
+        original = decode_members(identity.origin)[0]
+        given = config.consensus.cluster_name
         if given not in (original, ConsensusConfig().cluster_name):
             note("node.cluster_name", given, f"the cluster was created as {json.dumps(original, ensure_ascii=False)}")
     _check_certificate(config, name or default_name(identity.node_id))

@@ -70,7 +70,8 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
 
     :raises InvalidValue: if they do not fit.
     """
-    node, listen = file.node, file.listen
+    node = file.node
+    listen = file.listen
     data_dir = sources.resolve(node.data_dir)
     if os.path.exists(data_dir) and not os.path.isdir(data_dir):
         raise InvalidValue("node.data_dir", node.data_dir, "exists and is not a directory")
@@ -123,7 +124,11 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
 
 def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Iterator[ConfigFileError]:
     """Yield the errors that matter only on a node's first start."""
-    sources, node_id, name, members, join = config.sources, config.node_id, config.name, config.members, config.join
+    sources = config.sources
+    node_id = config.node_id
+    name = config.name
+    members = config.members
+    join = config.join
     if not node_id:
         yield sources.error("node.id", UNSET, "is missing; it must be a positive integer that no member has ever had")
     elif own is not None and own.node_id != node_id:
@@ -141,7 +146,8 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
         return  # the list may only serve to find the cluster; a bootstrap checks it
     addresses: list[tuple[str, str]] = []
     for at, member in enumerate(members):
-        key, others = f"cluster.members[{at + 1}]", members[:at]
+        key = f"cluster.members[{at + 1}]"
+        others = members[:at]
         if not member.node_id:
             yield sources.error(f"{key}.id", UNSET, "is missing; it must be a positive integer")
         elif any(member.node_id == other.node_id for other in others):
@@ -194,7 +200,8 @@ def _check_quic(endpoint: str, has_tls: bool, runs_node: bool) -> None:
 
 def _peer_tls(file: ConfigFile, sources: Sources, with_key: bool) -> PeerTls | None:
     """Return the members' TLS. Without it, the listener must not be reachable from other machines by accident."""
-    table, is_own = file.tls.peer, file.node.transport not in TRANSPORTS
+    table = file.tls.peer
+    is_own = file.node.transport not in TRANSPORTS
     if table != PeerTlsTable(insecure=table.insecure):
         if is_own:
             raise InvalidValue("tls.peer", UNSET, "certificates would have no effect on a transport of your own")

@@ -114,7 +114,8 @@ def collect_periodically(repeat: _Repeat, work: Callable[[], float] = time.threa
         nonlocal worked
         number = next(rounds)
         gc.collect(0 if number % _OLDER else 1 if number % (4 * _OLDER) else 2)
-        before, worked = worked, work()
+        before = worked
+        worked = work()
         idle = worked - before < _IDLE_SHARE * (collecting.interval or 0)
         collecting.interval = _IDLE_INTERVAL if idle else _INTERVAL
 

@@ -86,7 +86,8 @@ class SiteListener:
 
     async def stop_listening(self) -> None:
         """Close the port, if it is open, and send clients of gRPC away. Other connections stay open."""
-        port, self._port = self._port, None
+        port = self._port
+        self._port = None
         if port is None:
             return
         try:
@@ -239,7 +240,8 @@ def remove_stale_pid_file(twistd: MutableMapping[str, Any], data_dir: str) -> No
 
     :param twistd: the options of ``twistd`` itself, which checks the pid file later.
     """
-    path, lock = twistd.get("pidfile"), Layout(data_dir).lock
+    path = twistd.get("pidfile")
+    lock = Layout(data_dir).lock
     if not path:
         return
     try:

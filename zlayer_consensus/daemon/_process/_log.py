@@ -60,7 +60,8 @@ def as_json(event: LogEvent) -> str:
 
     Its fields are those of the event that are numbers, booleans or null, and all others as text.
     """
-    level, failure = event.get("log_level"), event.get("log_failure")
+    level = event.get("log_level")
+    failure = event.get("log_failure")
     value = {
         "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
         "level": "info" if level is None else level.name,

@@ -85,7 +85,8 @@ class BackgroundWriter:
                     return
                 text = self._lines.popleft()
                 self._size -= len(text)
-                dropped, self._dropped = self._dropped, 0
+                dropped = self._dropped
+                self._dropped = 0
             try:
                 self._write((self._show(_notice(dropped)) or "") + text if dropped else text)
             except Exception:  # a full disk or a closed terminal; reported with the next line that succeeds

@@ -48,7 +48,8 @@ class CommandCheck(Part):
         """
         if self._check is None or self._core.role is not Role.LEADER:
             return
-        check, quota = self._check, self._config.quota_bytes
+        check = self._check
+        quota = self._config.quota_bytes
         try:
             if (returned := self._read_now(lambda state: check(state, command, quota))) is not None:
                 raise TypeError(f"check_command must return None or raise, but returned {returned!r}")

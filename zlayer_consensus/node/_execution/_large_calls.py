@@ -158,7 +158,8 @@ class LargeCalls(Part):
         if taken and self._runner.hanging_methods():  # each further one would take another thread
             self._ended([Failure(Overloaded("conversions that hang", 1))] * len(taken))
         elif taken:
-            job, outcomes = Job(), list[object]()
+            job = Job()
+            outcomes = list[object]()
             job.method = "a constructor"
             steps = self._steps(job, taken, outcomes)
             self._runner.start(job, steps, partial(self._ended, outcomes), partial(self._timed_out, outcomes))
@@ -167,7 +168,8 @@ class LargeCalls(Part):
         now = self._clock.seconds()
         end = now + _BATCH_SECONDS
         for conversion in batch:
-            started, function = now, conversion.function
+            started = now
+            function = conversion.function
             try:
                 outcome = None if function is None else function()
             except Exception:
@@ -187,7 +189,8 @@ class LargeCalls(Part):
 
     def _ended(self, outcomes: list[object]) -> None:
         """Pass on the outcomes of the first conversions of the batch, and put the others back."""
-        batch, self._running = self._running, []
+        batch = self._running
+        self._running = []
         done, rest = batch[: len(outcomes)], batch[len(outcomes) :]
         if batch[0].step.is_later:
             self._later.batch_ended(done, rest, 0.0)

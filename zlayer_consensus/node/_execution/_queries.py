@@ -42,7 +42,8 @@ class QueryCall:
         self.reads = reads
         self.is_current = is_current
         self.may_forward = may_forward
-        self._types, self._clock = types, clock
+        self._types = types
+        self._clock = clock
         self._codec = types.result_codec(self.query)
 
     def restart_timeout(self, now: float) -> None:

@@ -74,7 +74,8 @@ class Runner(Part):
         :param timed_out: gets the stack of the method, after the job was revoked at ``method_timeout``. With None, the
             job has no limit.
         """
-        self._job, self._timed_out = job, timed_out
+        self._job = job
+        self._timed_out = timed_out
         self._deadline = self._clock.seconds() + self._config.method_timeout
         self._timer.start_by(self._deadline)
         _ = self._worker.run(steps).addBoth(self._ended, job, ended)
@@ -94,7 +95,8 @@ class Runner(Part):
 
     def revoke(self) -> None:
         """Give up the job, if there is one. Its method is interrupted only at its limit, since that can do harm."""
-        job, self._job = self._job, None
+        job = self._job
+        self._job = None
         if job is not None:
             job.is_revoked = True
             self._abandoned[job] = _Abandoned(self._worker, self._deadline)

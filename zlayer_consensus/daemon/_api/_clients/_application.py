@@ -84,7 +84,8 @@ class ApplicationCalls:
     def _propose(
         self, encoded: EncodedCommand, client: Principal, session: int, sequence: int, end: float, forward: bool | None
     ) -> Deferred[Applied[bytes]]:
-        frees_space, serving = self._own_context.run(self._check, client, encoded.command), self._node.serving
+        frees_space = self._own_context.run(self._check, client, encoded.command)
+        serving = self._node.serving
 
         def propose(seconds: float) -> Deferred[Applied[bytes]]:
             return serving.propose_encoded(
@@ -98,7 +99,8 @@ class ApplicationCalls:
 
     def _check(self, client: Principal, command: Any) -> bool:
         """Have the application check a command; return whether it frees space."""
-        check_client, frees_space = self._application.check_client, self._application.frees_space
+        check_client = self._application.check_client
+        frees_space = self._application.frees_space
         try:
             if check_client is not None and (returned := check_client(client.name, command)) is not None:
                 raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")

@@ -140,7 +140,8 @@ class CallsApi:
         head = request.head
         if b"?" in head.target:
             Options(head.target, (UNSET_OPTION,))
-        wanted, name = head.header(b"x-zlayer-application") or b"", self._name
+        wanted = head.header(b"x-zlayer-application") or b""
+        name = self._name
         if (handler := self._handlers.get(wanted)) is None:
             message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
             if wanted in self._handlers:
@@ -159,7 +160,8 @@ class CallsApi:
         for position, call in enumerate(calls):
             wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
             groups[call.kind, wait_ms].append((position, call))
-        holder, started = request.client, self._clock.seconds()
+        holder = request.client
+        started = self._clock.seconds()
         for (kind, wait_ms), group in groups.items():
             self._admit(_Group(handler, request, replies, kind, group, holder, started), wait_ms / 1000)
         return replies.response
@@ -216,7 +218,8 @@ class CallsApi:
             replies.keep_alive(self._clock.seconds() - started)
 
     def _execute(self, group: _Group, position: int, call: Call, timeout: float) -> Any:
-        handler, client = group.handler, group.request.principal
+        handler = group.handler
+        client = group.request.principal
         if call.kind is CallKind.WATCH:
             encode_error = partial(self._encode_error, group.request)
             return self._live.watch(handler, group.request, call.data, min(timeout, WAIT_SECONDS), encode_error)
@@ -259,11 +262,13 @@ class CallsApi:
 
     def _encode_error(self, request: HttpRequest, error: Any) -> tuple[int, bytes]:
         described = self._errors.describe(error, request.head)
-        code, attributes = described.code, described.attributes
+        code = described.code
+        attributes = described.attributes
         if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
             request.refused(described)
         if isinstance(error, DomainError):  # its class tells the client whether the command was applied
-            code, attributes = error.code, {"reason": error.reason, "message": error.message, "details": error.details}
+            code = error.code
+            attributes = {"reason": error.reason, "message": error.message, "details": error.details}
         try:
             return described.status, encode_error(code, described.message, attributes)
         except ConversionError:
@@ -363,7 +368,8 @@ class _Replies:
     def _wake(self) -> None:
         """Write the frame that is due. Usually the first one is the whole response."""
         if self.response.called:
-            due, self._due = self._due, None
+            due = self._due
+            self._due = None
             if due is not None:
                 due.callback(None)
         elif not self.unfinished:
@@ -391,7 +397,9 @@ class _Replies:
 
     def _end(self) -> bytes:
         """Cancel the calls that have not ended, and return the last frame."""
-        self.has_ended, self._due, self._sending = True, None, None
+        self.has_ended = True
+        self._due = None
+        self._sending = None
         last = self._take_frame()
         if self.unfinished:
             _ = in_turns(self._budget, self.calls, Deferred.cancel, self._client.name)
@@ -402,8 +410,12 @@ class _Replies:
             self._timer.cancel()
         if self.is_full and self._site is not None:
             self._site.admission.keep(self, 0)
-        replies, waiting = self._replies, self._waiting
-        self._replies, self._size, self._timer, self._waiting = [], 0, None, []
+        replies = self._replies
+        waiting = self._waiting
+        self._replies = []
+        self._size = 0
+        self._timer = None
+        self._waiting = []
         if self._keeps_alive:
             self.keep_alive()
         for each in waiting:

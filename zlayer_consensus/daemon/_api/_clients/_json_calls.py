@@ -40,12 +40,14 @@ class JsonCalls:
         self._calls = calls
         self._types = types
         self._timeout = timeout
-        self._commands, self._queries = types.signatures(queries=False), types.signatures(queries=True)
+        self._commands = types.signatures(queries=False)
+        self._queries = types.signatures(queries=True)
 
     async def serve(self, request: HttpRequest) -> HttpResponse:
         """Serve ``POST /v1/calls/NAME``, whose body has the arguments."""
         name = b"/".join(request.segments[2:]).decode("utf-8", "replace")
-        client, data = request.principal, b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
+        client = request.principal
+        data = b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
         if name in self._queries:
             given = Options(request.head.target, READ_OPTIONS)
             end = self._node.clock.seconds() + (given.timeout or self._timeout)

@@ -48,7 +48,8 @@ class _Set:
 
     def __init__(self, set_id: bytes, request: HttpRequest, drop: Callable[[_Set], None], clock: IReactorTime) -> None:
         self.id = set_id
-        self.principal, self.client = request.principal, request.client
+        self.principal = request.principal
+        self.client = request.client
         self.waits: dict[int, Deferred[Any]] = {}
         self.ready: deque[WaitReply] = deque()
         self.ready_bytes = 0
@@ -103,14 +104,16 @@ class LiveQueryCalls:
         if not given:
             set_id = sha256(data).digest()[:16] if added and added[0].number >= RANDOM_NUMBERS else token_bytes(16)
             if set_id in self._sets:  # a balancer has led the client back to this member
-                own, added = self._sets[set_id], []
+                own = self._sets[set_id]
+                added = []
             else:
                 own = self._create(set_id, request)
         if own is None or own.principal.name != request.principal.name:
             return encode_results(b"", [])
         own.expiry.reset(_KEPT_SECONDS)
         own.is_single |= not given and collected is not None
-        own.has_call, own.needs_leading = True, needs_leading
+        own.has_call = True
+        own.needs_leading = needs_leading
         is_kept = collected is None  # a poll that fails may have lost its client
         try:
             for number in filter(own.waits.__contains__, cancelled):
@@ -227,7 +230,8 @@ class LiveQueryCalls:
                 finally:
                     if own.poll is poll:
                         own.poll = None
-        replies, size = list[WaitReply](), 0
+        replies = list[WaitReply]()
+        size = 0
         while own.ready and (not replies or size + len(own.ready[0].data) < _REPLY_BYTES):
             replies.append(own.ready.popleft())
             size += len(replies[-1].data) + _OVERHEAD_BYTES

@@ -61,7 +61,9 @@ OVERLOADED: Final = ProblemKind(
 def full_status(node: ConsensusNode, components: Components, clients: Clients, caller: Principal) -> Status:
     """Return the status of a node with that of its components, as far as the caller may see it."""
     status = node.metrics()
-    stats, site, tls = components.collector_stats, components.site, components.certificates.get("client")
+    stats = components.collector_stats
+    site = components.site
+    tls = components.certificates.get("client")
     return replace(
         status if caller.may(Right.READ) else without_texts(status),
         time_ms=int(time.time() * 1000),
@@ -108,7 +110,8 @@ def find_problems(components: Components, status: Status) -> Iterator[DetectedPr
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID
             text = f"has a certificate to replace in [tls.{listener}]. {warning}"
             yield DetectedProblem(kind, text, listener, kind.remedy.format(name=status.name))
-    site, errors = components.site, components.errors
+    site = components.site
+    errors = components.errors
     shortage = site and site.admission.shortage(_OVERLOAD_SECONDS)
     if refusal := shortage or (errors and errors.overload(_OVERLOAD_SECONDS)):
         yield DetectedProblem(OVERLOADED, f"has refused a request within the last minute: {refusal}")

@@ -59,7 +59,8 @@ class BrowserRules:
             return
         # Clients of other systems send any content type, so outside /v1 the rule applies only to those that call
         # themselves browsers. The application's pages may have forms.
-        first, is_browser = head.segments[0], (header(b"user-agent") or b"").startswith(b"Mozilla/")
+        first = head.segments[0]
+        is_browser = (header(b"user-agent") or b"").startswith(b"Mozilla/")
         if first != b"v1" and (first == b"app" or not is_browser):
             return
         wanted = CONTENT_TYPE if head.segments == (b"v1", b"calls") else "application/json"

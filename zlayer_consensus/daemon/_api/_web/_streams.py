@@ -31,7 +31,8 @@ class Streams:
         content_type: bytes = b"application/json",
     ) -> Stream:
         """Return the stream for a request."""
-        on_start, on_abort = partial(self._gate.follow_stream, request), partial(self._aborted, request.head)
+        on_start = partial(self._gate.follow_stream, request)
+        on_abort = partial(self._aborted, request.head)
         return Stream(self._clock, on_start, on_abort, lambda: request.is_revoked, timeout, content_type)
 
     def _aborted(self, head: Head, error: BaseException | None) -> None:
