@@ -78,18 +78,21 @@ class Runtime:
         self.me = me
         self.application = application
         self.types = application.types
+
         self.machine = verify_machine(state_machine.machine)
         check_pair(log_store, state_machine)
         declaration = declaration_of(application, self.machine)
         declaration.check_config(config)
         give_threads(self.machine, clock)
+
         # With the clock of a test or a simulation, the results must not depend on real processor time.
         loop_work = time.thread_time if IReactorThreads.providedBy(clock) else None
         make_worker = make_worker or workers_for(clock)
         reactor = clock
         clock = monotonic(clock)
         self.clock: IReactorTime = clock
-        """Monotonic time. Unlike those of the context's clock, its timers outlive the node."""
+        """Monotonic time. Timers on this clock outlive the node, whereas those on ``node.clock`` end with it."""
+
         events = RecentEvents()
         log = Logger(namespace="zlayer_consensus.node", observer=events)
         self.lifecycle = Lifecycle(
@@ -114,7 +117,9 @@ class Runtime:
         self.log_store = log_store
         self.store = state_machine
         self.network = network
-        self._random = (random if random is not None else Random()).random
+        if random is None:
+            random = Random()
+        self._random = random.random
         self.parts: Parts | None = None
         """The parts of the node; None until its stores are open."""
         self._opened = False
@@ -125,6 +130,7 @@ class Runtime:
         self._watchdog = Watchdog(self.node, reactor, self._probe)
 
     async def _start(self) -> None:
+        """Recover the data, check that the application fits it, and build and start the parts."""
         node = self.node
         me = self.me
         log_store, store, network = checked(node, self.log_store, self.store, self.network)
@@ -134,6 +140,7 @@ class Runtime:
         self.lifecycle.waits.check()
         self.lifecycle.background_tasks.repeat("checking waits", self.lifecycle.waits.check, CHECK_SECONDS)
         watch_token(node, self.network)
+
         configured = me.node_id
         recovered = await recover(configured, log_store, store, me.given_name)
         me.update(log_store.identity)
@@ -144,18 +151,21 @@ class Runtime:
                 name=me.name,
                 configured=configured,
             )
+
         if recovered.configs:  # before anything reads data that may be too old, or of another application
             node.declaration.check_newest(Membership.decode(recovered.configs[-1].payload), me.node_id)
         elif recovered.snapshot is not None:
             node.declaration.check_newest(recovered.snapshot.membership, me.node_id)
+
         run_ids = RunIds(node, log_store)
         run_ids.load()
         applied = AppliedState(self.machine)
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)
-        for entry in recovered.configs:  # those that it would replay
+        for entry in recovered.configs:  # check the committed configurations that follow the snapshot
             if applied.index < entry.index <= recovered.hard_state.commit:
                 node.declaration.check_cluster(Membership.decode(entry.payload))
+
         make_processor, recovered = await choose_processor(node, self.application, self.machine, log_store, recovered)
         core = RaftCore(
             node_id=me.node_id,
@@ -170,6 +180,7 @@ class Runtime:
         node.declaration.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:
             raise NodeRemoved(me.node_id)  # no other node would notify it again (H-47)
+
         self.parts = Parts(
             node,
             core,
@@ -183,11 +194,15 @@ class Runtime:
             observers=self.observers,
             leader_work=self.leader_work,
         )
+
         self.observers.start(core.role)
         self.lifecycle.started()
-        ends = "Its log ends at entry {last}, and it has applied the entries up to {applied}"
+        if core.last.index:
+            about_log = "Its log ends at entry {last}, and it has applied the entries up to {applied}"
+        else:
+            about_log = "Its log is empty"
         node.log.info(
-            "node {node} started in term {term}. " + (ends if core.last.index else "Its log is empty"),
+            "node {node} started in term {term}. " + about_log,
             node=me.node_id,
             term=core.term,
             last=core.last.index,
@@ -208,13 +223,16 @@ class Runtime:
             self.parts.stop()
         self.observers.stop()
         self.lifecycle.cancel_tasks()
+
         config = self.node.config
         await self.lifecycle.close_in_time("the network", self.network.stop, config.bulk_timeout)
         if self._opened:
             await self.lifecycle.close_in_time("the log store", self.log_store.close, config.bulk_timeout)
-            # Deleting a working copy of gigabytes takes long on a sound disk, too.
-            deleting = config.effective_snapshot_timeout if IWorkingDirectory.providedBy(self.machine) else 0
-            limit = config.bulk_timeout + deleting
+
+            limit = config.bulk_timeout
+            if IWorkingDirectory.providedBy(self.machine):
+                # Deleting a working copy of gigabytes takes long, even on a healthy disk.
+                limit += config.effective_snapshot_timeout
             await self.lifecycle.close_in_time("the state machine's store", self.store.close, limit)
 
     def task(self, start: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
@@ -256,4 +274,5 @@ class Runtime:
         if self.parts is None:
             return Status(not_ready=self.lifecycle.why_not_running, **rest)
         status = self.parts.metrics(**rest)
-        return replace(status, problems=tuple(each.problem() for each in self.lifecycle.problems.find(status)))
+        problems = tuple(each.problem() for each in self.lifecycle.problems.find(status))
+        return replace(status, problems=problems)

@@ -23,16 +23,17 @@ def wait_at_most(timeout: float | None, clock: Any, what: str, start: Callable[[
         check_timeout(timeout, is_wait=True)
     except ValueError as error:
         return fail(error)
+
     waiting = start()
     if timeout is None:
         return waiting
 
-    def over(result: Any, seconds: float) -> Any:
+    def as_deadline_exceeded(result: Any, seconds: float) -> Any:
         if isinstance(result, Failure) and not result.check(DeferredTimeout, ConsensusError):
             return Failure(DeadlineExceeded(f"waiting for {what}", seconds))
         return result
 
-    return waiting.addTimeout(timeout, clock, onTimeoutCancel=over)
+    return waiting.addTimeout(timeout, clock, onTimeoutCancel=as_deadline_exceeded)
 
 
 class Wait:
@@ -70,7 +71,8 @@ class Wait:
         :param timeout: seconds; by default there is no limit, and 0 checks once.
         :raises DeadlineExceeded: after that time.
         """
-        return self.metrics(lambda m: m.last_applied >= index, timeout=timeout, what=f"{index} to be applied")
+        what = f"{index} to be applied"
+        return self.metrics(lambda status: status.last_applied >= index, timeout=timeout, what=what)
 
     def ready(self, *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until this node is ready (see :attr:`Status.ready`); fires with the status.
@@ -93,7 +95,7 @@ class Wait:
         :param timeout: seconds; by default there is no limit, and 0 checks once.
         :raises DeadlineExceeded: after that time.
         """
-        return self.metrics(lambda m: m.role == role, timeout=timeout, what=f"the role {role}")
+        return self.metrics(lambda status: status.role == role, timeout=timeout, what=f"the role {role}")
 
     def voter_ids(self, ids: Iterable[int], *, timeout: float | None = None) -> Deferred[Status]:
         """Wait until the voters are exactly ``ids``, and the configuration is not joint; fires with the status.

@@ -21,7 +21,8 @@ from ._replies import describe
 
 
 class CommandCheck(Part):
-    """Runs ``check_command`` at the leader. A follower's state may be far behind, or empty while it is replaced.
+    """Runs ``check_command``, but only at the leader: a follower's state may be far behind, or empty while a snapshot
+    replaces it.
 
     :param read_now: calls a function with the applied state, as a read does; see ``ReadQueue.read_now``.
     """
@@ -42,25 +43,31 @@ class CommandCheck(Part):
         return self._check is not None
 
     def check(self, command: Any, session: int, sequence: int) -> None:
-        """Check a command before it is proposed. A repetition of an applied one passes, to fetch the first reply.
+        """Check a command before it is proposed.
+
+        A retry of a command that has been applied always passes, so that its caller gets the original reply.
 
         :raises ConsensusError: if the command is refused.
         """
         if self._check is None or self._core.role is not Role.LEADER:
             return
+
         check = self._check
         quota = self._config.quota_bytes
         try:
-            if (returned := self._read_now(lambda state: check(state, command, quota))) is not None:
+            returned = self._read_now(lambda state: check(state, command, quota))
+            if returned is not None:
                 raise TypeError(f"check_command must return None or raise, but returned {returned!r}")
         except BaseException as error:  # a faulty check must neither let the command pass nor stop the node
             if self._applied.sessions.has_applied(session, sequence):
                 return
+
             if isinstance(error, QuotaExceeded):
                 self._refusals.log("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
                 raise
             if isinstance(error, DomainError):
                 raise CommandRefused(*parts_of(error)) from error
+
             problem = f"check_command has failed with {describe(error)}"
             text = "node {node} refuses a command, because check_command has failed: {details}"
             self._refusals.log(text, node=self._me.node_id, details=describe(error), log_failure=Failure())

@@ -24,17 +24,20 @@ from ._runner import Job, Runner, time_limit_error
 T = TypeVar("T")
 
 _MAX_BYTES: Final = 16 << 20
-"""If this much waits, further conversions are refused. First steps take no room from later ones."""
-_BATCH_CALLS, _BATCH_SECONDS = 128, 0.01
-"""A batch ends at one of these limits."""
+"""If this many bytes wait, further conversions are refused. First steps and later steps are counted separately."""
+_BATCH_CALLS = 128
+"""The maximum number of conversions in a batch."""
+_BATCH_SECONDS = 0.01
+"""A batch that has run for this long starts no further conversion."""
 
 
 class ConversionStep(NamedTuple):
-    """What a conversion is a step of. Equal steps are expected to take equally long.
+    """Says which step of which kind of call a conversion is. Equal steps are expected to take equally long.
 
     :param method: the name of a method of the application, or empty. Never a name that a client has made up.
-    :param is_later: whether the node has already worked for the call. Such a step goes ahead of first ones, or in a
-        flood every call would spend its time in the queue twice, and none would succeed.
+    :param is_later: whether the node has already done some work for the call. Such steps run before the first steps of
+        other calls. Otherwise, under overload, every call would wait through the whole queue twice, and none would
+        succeed.
     """
 
     is_query: bool
@@ -53,7 +56,7 @@ class _Conversion(Deferred[Any]):
     ) -> None:
         super().__init__()
         self.function: Callable[[], object] | None = function
-        """None when it has ended, since its deadline keeps this object for a while."""
+        """None once the conversion has ended. That frees its data, since ``Deadlines`` still has this object."""
         self.size = size
         self.step = step
         self.timeout = timeout
@@ -73,7 +76,8 @@ class _Conversion(Deferred[Any]):
 class _ConversionBacklog(Backlog[_Conversion]):
     _name = "conversions of calls"
     batch_size = _BATCH_CALLS
-    """It is small after a batch that has run out of time, since only conversions in the backlog can be refused."""
+    """The limit for the next batch. It is lowered after a batch has run out of time, because a conversion can no longer
+    be refused once it has left the backlog."""
 
     def _method_of(self, call: _Conversion) -> ConversionStep:
         return call.step
@@ -91,17 +95,25 @@ class _ConversionBacklog(Backlog[_Conversion]):
         """Remove and return the conversions of the next batch."""
         batch: list[_Conversion] = []
         while self.queue and len(batch) < self.batch_size:
-            if not (conversion := self.queue.popleft()).called:
+            conversion = self.queue.popleft()
+            if not conversion.called:
                 batch.append(conversion)
         return batch
 
     def batch_ended(self, done: list[_Conversion], rest: list[_Conversion], extra_seconds: float) -> None:
-        """Put the rest of a batch back, and note the time of the others, which share ``extra_seconds``."""
+        """Put the conversions that a batch has not reached back into the queue, and record the cost of the others.
+
+        :param extra_seconds: further time, which is divided among the conversions in ``done``.
+        """
         self.queue.extendleft(reversed(rest))
-        self.batch_size = len(done) + 1 if rest else _BATCH_CALLS
+        if rest:
+            self.batch_size = len(done) + 1
+        else:
+            self.batch_size = _BATCH_CALLS
+
         for step in {each.step for each in done}:
-            seconds = fmean([each.seconds for each in done if each.step == step]) + extra_seconds / len(done)
-            self.measured(step, seconds, self._clock.seconds())
+            mean_seconds = fmean([each.seconds for each in done if each.step == step])
+            self.measured(step, mean_seconds + extra_seconds / len(done), self._clock.seconds())
         self.check()
 
 
@@ -110,7 +122,7 @@ def _problem_of(step: ConversionStep) -> ProblemKind:
 
 
 class LargeCalls(Part):
-    """Runs one conversion at a time. Those that wait go to the worker together, since each transfer is costly."""
+    """Runs conversions in a worker, one at a time. They are handed over in batches, since each handover is costly."""
 
     def __init__(self, node: NodeContext, deadlines: Deadlines) -> None:
         super().__init__(node)
@@ -118,27 +130,33 @@ class LargeCalls(Part):
         self._runner = Runner(node, "large calls")
         self._timer = Timer(node.clock, self._next)
         self._running: list[_Conversion] = []
-        self._first, self._later = (_ConversionBacklog(node, lambda: self._running) for _ in range(2))
+        self._first = _ConversionBacklog(node, lambda: self._running)
+        self._later = _ConversionBacklog(node, lambda: self._running)
         self._later_seconds = 0.0
-        """What later steps have taken while first ones were waiting. It counts towards the cost of those."""
+        """The time that later steps have taken while first steps were waiting. It is added to the first steps' cost."""
         self._bytes = {False: 0, True: 0}
         """By ``is_later``, the size of the conversions that have not ended."""
 
     def run(self, function: Callable[[], T], size: int, timeout: float, step: ConversionStep) -> Deferred[T]:
-        """Call a function that converts so many bytes. It fails with ``Overloaded`` if it would be late.
+        """Call a function that converts ``size`` bytes. The result fails with ``Overloaded`` if it would be late.
 
         :raises Overloaded: if too many bytes wait.
         """
-        running = sum([each.size for each in self._running if each.step.is_later == step.is_later and not each.called])
-        if self._bytes[step.is_later] - running >= _MAX_BYTES:
+        running_bytes = sum(
+            [each.size for each in self._running if each.step.is_later == step.is_later and not each.called]
+        )
+        waiting_bytes = self._bytes[step.is_later] - running_bytes
+        if waiting_bytes >= _MAX_BYTES:
             self._problems.refused(_problem_of(step), "refuses calls, because too many bytes wait for their conversion")
             raise Overloaded("bytes of large calls", _MAX_BYTES)
+
         conversion = _Conversion(function, size, step, timeout, self._clock.seconds())
         self._deadlines.add(conversion, in_order=False)
         backlog = self._later if step.is_later else self._first
         backlog.queue.append(conversion)
         self._bytes[step.is_later] += size
         _ = conversion.addBoth(self._release, conversion)
+
         backlog.check()
         self._next()
         return conversion
@@ -149,22 +167,30 @@ class LargeCalls(Part):
         return outcome
 
     def _next(self) -> None:
-        if pause := self._runner.pause():
+        """Start the next batch, unless one is running."""
+        pause = self._runner.pause()
+        if pause:
             self._timer.start(pause)
             return
         if self._running:
             return
-        self._running = taken = self._later.take_batch() or self._first.take_batch()
-        if taken and self._runner.hanging_methods():  # each further one would take another thread
-            self._ended([Failure(Overloaded("conversions that hang", 1))] * len(taken))
-        elif taken:
-            job = Job()
-            outcomes = list[object]()
-            job.method = "a constructor"
-            steps = self._steps(job, taken, outcomes)
-            self._runner.start(job, steps, partial(self._ended, outcomes), partial(self._timed_out, outcomes))
+
+        batch = self._later.take_batch() or self._first.take_batch()
+        self._running = batch
+        if not batch:
+            return
+        if self._runner.hanging_methods():  # each further conversion that hangs would occupy another thread
+            self._ended([Failure(Overloaded("conversions that hang", 1))] * len(batch))
+            return
+
+        job = Job()
+        job.method = "a constructor"
+        outcomes: list[object] = []
+        steps = self._steps(job, batch, outcomes)
+        self._runner.start(job, steps, partial(self._ended, outcomes), partial(self._timed_out, outcomes))
 
     def _steps(self, job: Job, batch: list[_Conversion], outcomes: list[object]) -> Iterator[None]:
+        """Run the conversions of a batch, and append to ``outcomes``. The worker iterates over this generator."""
         now = self._clock.seconds()
         end = now + _BATCH_SECONDS
         for conversion in batch:
@@ -177,6 +203,7 @@ class LargeCalls(Part):
             except BaseException as error:  # also SystemExit: it must not end the thread
                 outcome = Failure(ConversionError("call", "declared", type(error).__name__))
             yield
+
             now = self._clock.seconds()
             conversion.seconds = now - started
             outcomes.append(outcome)
@@ -191,14 +218,18 @@ class LargeCalls(Part):
         """Pass on the outcomes of the first conversions of the batch, and put the others back."""
         batch = self._running
         self._running = []
-        done, rest = batch[: len(outcomes)], batch[len(outcomes) :]
+        done = batch[: len(outcomes)]
+        rest = batch[len(outcomes) :]
+
         if batch[0].step.is_later:
             self._later.batch_ended(done, rest, 0.0)
-            self._later_seconds += sum(each.seconds for each in done) if self._first.queue else 0.0
+            if self._first.queue:
+                self._later_seconds += sum(each.seconds for each in done)
             self._first.check()
         else:
             self._first.batch_ended(done, rest, self._later_seconds)
             self._later_seconds = 0.0
+
         self._timer.start(0)
         for conversion, outcome in zip(done, outcomes, strict=False):
             if not conversion.called:
@@ -209,5 +240,7 @@ class LargeCalls(Part):
         """Fail all conversions with ``NodeStopped``."""
         self._runner.stop()
         waiting = [*self._running, *self._later.queue, *self._first.queue]
-        self._running, self._later.queue, self._first.queue = [], deque(), deque()
+        self._running = []
+        self._later.queue = deque()
+        self._first.queue = deque()
         end_all(waiting, Failure(NodeStopped(self._lifecycle.cause)))

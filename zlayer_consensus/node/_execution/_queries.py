@@ -15,7 +15,7 @@ from ...errors import DeadlineExceeded
 class QueryCall:
     """One call of ``ConsensusNode.query``, as the processor gets it.
 
-    :param timeout: seconds from now, for the read and for a result that comes later.
+    :param timeout: seconds from now. It covers both the wait for a read index and the wait for the result.
     :param encoded: whether the caller wants the encoded result, and not a copy.
     :param reads: for a live query; see :meth:`CommandProcessor.report_writes`.
     :param is_current: whether its result has to include every acknowledged write.
@@ -62,7 +62,8 @@ class QueryCall:
     def limit(self, result: Deferred[Any]) -> Deferred[Any]:
         """Cancel a result at the deadline, and let it fail with ``DeadlineExceeded``."""
 
-        def late(_result: object, _seconds: float) -> None:
+        def timed_out(_result: object, _seconds: float) -> None:
             raise DeadlineExceeded("query", self.timeout)
 
-        return result.addTimeout(max(0.0, self.deadline - self._clock.seconds()), self._clock, late)
+        remaining = max(0.0, self.deadline - self._clock.seconds())
+        return result.addTimeout(remaining, self._clock, timed_out)

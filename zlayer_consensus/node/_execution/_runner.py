@@ -15,18 +15,20 @@ from .._base._problems import METHOD_HANGS, DetectedProblem
 from .._base._workers import Worker
 
 _INTERRUPT_SECONDS: Final = 1.0
-"""How often a method is interrupted once it has passed its limit. It may catch the exception."""
-_ENDING_SECONDS, _POLL_SECONDS = 0.5, 0.01
-"""How long an interrupted method gets to end before other calls of it fail, and how often that is checked."""
+"""The interval at which a method that has passed its limit is interrupted again, since it may catch the exception."""
+_ENDING_SECONDS = 0.5
+"""How long an interrupted method is given to end, before further calls of that method are refused."""
+_POLL_SECONDS = 0.01
+"""The interval of the checks whether an interrupted method has ended."""
 
 
 class Job:
-    """What the loop and the worker share about a batch of calls."""
+    """The state of a batch of calls that the reactor's thread and the worker share."""
 
     method = ""
     """The method that the worker has started last."""
     is_revoked = False
-    """Whether the worker is to start no further call."""
+    """Whether the job was given up, so that the worker must not start another call."""
 
 
 class _Abandoned(NamedTuple):
@@ -35,7 +37,10 @@ class _Abandoned(NamedTuple):
 
 
 class Runner(Part):
-    """Runs one job at a time. A job lasts about 10 ms apart from its last call, so one time limit serves all its calls.
+    """Runs one job at a time in a worker.
+
+    A job starts no further call after about 10 ms. So a single time limit for the job can stand in for a limit on each
+    of its calls.
 
     :param name: of the worker's thread.
     """
@@ -69,10 +74,11 @@ class Runner(Part):
         ended: Callable[[], object],
         timed_out: Callable[[list[FrameSummary]], object] | None,
     ) -> None:
-        """Run a job, and call one of the two functions, unless it is revoked. An exception of a step stops the node.
+        """Run a job, and then call ``ended`` or ``timed_out``. Neither is called if :meth:`revoke` gives the job up.
 
-        :param timed_out: gets the stack of the method, after the job was revoked at ``method_timeout``. With None, the
-            job has no limit.
+        :param steps: the worker iterates over it. If it raises an exception, the node stops.
+        :param timed_out: is called with the stack of the running method, if the job was given up because it has reached
+            ``method_timeout``. With None, the job has no time limit.
         """
         self._job = job
         self._timed_out = timed_out
@@ -84,6 +90,7 @@ class Runner(Part):
         if job is not self._job:
             del self._abandoned[job]
             return
+
         self._job = None
         try:
             if result is not None:
@@ -94,7 +101,10 @@ class Runner(Part):
             self._lifecycle.broke(f"The thread for {self._name}", error)
 
     def revoke(self) -> None:
-        """Give up the job, if there is one. Its method is interrupted only at its limit, since that can do harm."""
+        """Give up the current job, if there is one, and get a new worker for the next job.
+
+        Interrupting a method can do harm, so the abandoned one is left to run until it reaches its time limit.
+        """
         job = self._job
         self._job = None
         if job is not None:
@@ -106,9 +116,14 @@ class Runner(Part):
 
     def pause(self) -> float:
         """Return the seconds to wait before the next job, if a method has just been interrupted and may yet end."""
-        now = self._clock.seconds() if self._abandoned else 0.0
-        is_ending = any(0 <= now - each.deadline < _ENDING_SECONDS for each in self._abandoned.values())
-        return _POLL_SECONDS if is_ending else 0.0
+        if not self._abandoned:
+            return 0.0
+
+        now = self._clock.seconds()
+        for abandoned in self._abandoned.values():
+            if 0 <= now - abandoned.deadline < _ENDING_SECONDS:
+                return _POLL_SECONDS
+        return 0.0
 
     def hanging_methods(self) -> set[str]:
         """Return the methods that have passed their limit and still run. Another call would take another thread."""
@@ -116,8 +131,10 @@ class Runner(Part):
         return {job.method for job, each in self._abandoned.items() if each.deadline <= now}
 
     def _check(self) -> None:
+        """Give up the current job if it has reached its time limit, and interrupt abandoned jobs that have."""
         now = self._clock.seconds()
-        if self._job is not None and (timed_out := self._timed_out) is not None:
+        timed_out = self._timed_out
+        if self._job is not None and timed_out is not None:
             if now < self._deadline:
                 self._timer.start_by(self._deadline)
             else:
@@ -125,9 +142,12 @@ class Runner(Part):
                 self.revoke()
                 self._timer.cancel()
                 timed_out(stack)
+
         for worker, deadline in list(self._abandoned.values()):
-            self._timer.start_by(deadline if now < deadline else now + _INTERRUPT_SECONDS)
-            if deadline <= now:
+            if now < deadline:
+                self._timer.start_by(deadline)
+            else:
+                self._timer.start_by(now + _INTERRUPT_SECONDS)
                 worker.interrupt()
 
     def _find_problems(self, _status: Status) -> Iterator[DetectedProblem]:
@@ -148,4 +168,7 @@ class Runner(Part):
 
 def time_limit_error(seconds: float, progress: str) -> TimeoutError:
     """Return the exception of a method that has not ended in time."""
-    return TimeoutError(f"it has run for more than method_timeout ({seconds:g} s)" + (progress and f"; {progress}"))
+    text = f"it has run for more than method_timeout ({seconds:g} s)"
+    if progress:
+        text += f"; {progress}"
+    return TimeoutError(text)

@@ -16,7 +16,8 @@ from .._base._context import NodeContext, Part
 from ._read_index import ReadQueue
 
 _DELAYS: Final = (0.001, 0.002, 0.004, 0.008, 0.016)
-"""The seconds before each check. The first lets the leader commit, and under load its next entries make it needless."""
+"""The pause before each check, in seconds. The first pause gives the leader time to commit. Under load, its next
+entries announce the commit meanwhile, so that no request is needed."""
 
 
 class CommitPolling(Part):
@@ -30,7 +31,7 @@ class CommitPolling(Part):
         self._is_running = False
 
     def start(self) -> None:
-        """Note that entries were written."""
+        """Start polling, or begin again with the shortest pause. Call this after entries were written to the log."""
         if self._core.role is not Role.LEADER and self._lifecycle.running:
             self._delays = deque(_DELAYS)
             if not self._is_running:
@@ -39,9 +40,13 @@ class CommitPolling(Part):
 
     async def _run(self) -> None:
         core = self._core
-        while self._delays and core.commit_index < (index := core.last.index):
+        while self._delays:
+            last_index = core.last.index
+            if core.commit_index >= last_index:
+                break
+
             await self._lifecycle.sleep(self._delays.popleft())
-            if core.commit_index < index:
+            if core.commit_index < last_index:
                 with suppress(NotLeader, DeadlineExceeded, Overloaded):
                     await self._reads.submit(None, None, forward=True)
         self._is_running = False
