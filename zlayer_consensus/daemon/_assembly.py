@@ -37,7 +37,7 @@ class Replacements(NamedTuple):
 
     @classmethod
     def of(cls, log_store: Any, state_machine: Any, transport: Any) -> Replacements:
-        """Return those among the arguments of a call. The name of a transport is no replacement.
+        """Return the replacements among the arguments of ``node_service`` or ``run``. A transport's name is not one.
 
         :raises TypeError: if one is not a function.
         """
@@ -49,7 +49,7 @@ class Replacements(NamedTuple):
 
     @classmethod
     def named_in(cls, config: NodeConfig) -> Replacements:
-        """Import those that a configuration names. Any error of theirs is reported as an error of that setting.
+        """Import the replacements that a configuration names. Their errors are reported as errors of that setting.
 
         :raises ConfigFileError: if one cannot be imported.
         """
@@ -69,7 +69,7 @@ class Replacements(NamedTuple):
     def store_names(self, snapshots: IStateMachineStore) -> dict[str, str]:
         """Return the names of the stores' factories, by ``log`` and ``snapshot``.
 
-        :param snapshots: what the second one has returned. Our own class with other options does not count.
+        :param snapshots: the snapshot store. A factory that only returns our own class with other options is left out.
         """
         factories: dict[str, object] = {"log": self.log_store}
         if not isinstance(snapshots, FileStateMachine):
@@ -78,26 +78,37 @@ class Replacements(NamedTuple):
 
 
 def _named(config: NodeConfig, key: str, name: str, contract: Any, call: str) -> Callable[..., Any] | None:
+    """Import the factory that a setting names, and wrap it so that its errors name the setting.
+
+    :param contract: the interface that the factory's result has to provide.
+    :param call: the arguments that the factory gets, for the error message.
+    """
     if not name:
         return None
     refuse = partial(config.sources.error, key, name)
-    if not callable(factory := imported(name, refuse)):
+    factory = imported(name, refuse)
+    if not callable(factory):
         raise refuse("must be a class, or a function that creates one")
 
     def make(*arguments: object, **keywords: object) -> object:
         try:
-            check_part("it", contract, part := factory(*arguments, **keywords))
+            part = factory(*arguments, **keywords)
+            check_part("it", contract, part)
         except Exception as error:
             raise refuse(f"cannot be used as factory({call}): {one_line(error)}") from error
         return part
 
-    make.__module__, _, make.__qualname__ = name.partition(":")
+    # So that _name_of returns the configured name.
+    module_name, _, attribute = name.partition(":")
+    make.__module__ = module_name
+    make.__qualname__ = attribute
     return make
 
 
 def _name_of(factory: Any) -> str:
     """Return ``module:attribute``. The ``repr`` of a ``partial`` might show a password."""
-    factory = factory.func if isinstance(factory, partial) else factory
+    if isinstance(factory, partial):
+        factory = factory.func
     named = factory if hasattr(factory, "__qualname__") else type(factory)
     return f"{named.__module__}:{named.__qualname__}"
 
@@ -115,8 +126,11 @@ def make_stores(
     ours = partial(FileLogStore, segment_bytes=storage.segment_bytes, reserve_bytes=storage.reserve_bytes)
     make_log: Callable[..., ILogStore] = own.log_store or ours
     log_store = make_log(config.data_dir, config.node_id, reactor=reactor)
+
     machine = application.make_machine()
-    snapshots = (own.state_machine or FileStateMachine)(config.data_dir, machine, reactor=reactor)
+    make_snapshots: Callable[..., IStateMachineStore] = own.state_machine or FileStateMachine
+    snapshots = make_snapshots(config.data_dir, machine, reactor=reactor)
+
     check_part("log_store", ILogStore, log_store)
     check_part("state_machine", IStateMachineStore, snapshots)
     if snapshots.machine is not machine:
@@ -125,7 +139,7 @@ def make_stores(
 
 
 def check_named_parts(config: NodeConfig, application: Application) -> None:
-    """Create the parts that a configuration names, which opens nothing, and see that they fit its data directory.
+    """Create the parts that a configuration names, and check that they fit its data directory. Nothing is opened.
 
     :raises ConfigFileError, WrongIdentity: if a start would fail.
     """
@@ -140,7 +154,9 @@ def check_named_parts(config: NodeConfig, application: Application) -> None:
 
 
 def check_part(argument: str, contract: Any, part: object) -> None:
-    """Check that a part declares an interface, and has its methods. Some attributes exist only once it is open.
+    """Check that a part declares an interface, and has its methods.
+
+    Attributes are not checked, because some exist only once the part is open.
 
     :raises TypeError: if it does not.
     """
@@ -225,8 +241,11 @@ def client_host(
     :raises ConfigFileError: if ``setup`` fails.
     """
     addresses = [config.peer_address, config.client_address]
-    addresses += [address for each in config.members for address in (each.peer_address, each.client_address)]
-    hosts = [*config.allowed_hosts, *(address.rpartition(":")[0] for address in addresses if address)]
+    for member in config.members:
+        addresses += [member.peer_address, member.client_address]
+    hosts = list(config.allowed_hosts)
+    hosts += [address.rpartition(":")[0] for address in addresses if address]
+
     listener = Listener(node, config.consensus, components, config.clients or Clients(), hosts, reactor)
     with blamed_on(application.setup, "application.setup", config.sources.of("node.application")):
         return make_host(application, node, budget, listener)
@@ -255,7 +274,7 @@ class Recovering(Resource):
         return self._errors.response(self.WAIT, head).set_up(request)
 
     def route(self, head: Head) -> Route:
-        """Never read a body, and never refuse one because of its size."""
+        """Return how to treat a request during recovery. No body is read, and none is refused because of its size."""
         if head.method in (b"GET", b"HEAD", b"OPTIONS"):
             return Route(kind=RequestKind.PROBE if head.segments == (b"health",) else RequestKind.PUBLIC)
         return Route(sys.maxsize, refuse=partial(self._errors.response, self.WAIT, head))

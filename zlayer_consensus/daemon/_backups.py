@@ -80,8 +80,10 @@ class ScheduledBackups:
         self._due = 0
         """The time for which a backup was due at the last check, in seconds since 1970."""
         self._due_since = 0.0
-        self._skip = self._next_skip = 0
-        """The number of checks still to skip, and the number to skip after the next failure."""
+        self._skip = 0
+        """The number of checks still to skip."""
+        self._next_skip = 0
+        """The number of checks to skip after the next failure."""
         self.last: BackupStatus | None = None
         self.problem = ""
         """Why the last attempt failed, or why the current one is stalled; otherwise empty."""
@@ -118,8 +120,10 @@ class ScheduledBackups:
         except CancelledError:
             pass
         except (ConsensusError, OSError, BackupDamage) as error:
-            read_only = isinstance(error, OSError) and error.errno == errno.EROFS
-            self._failed(f"{error}; under systemd, add it to the unit's ReadWritePaths" if read_only else str(error))
+            if isinstance(error, OSError) and error.errno == errno.EROFS:
+                self._failed(f"{error}; under systemd, add it to the unit's ReadWritePaths")
+            else:
+                self._failed(str(error))
         except Exception as error:
             _log.failure("A backup failed")
             self._failed(f"{type(error).__name__}: {error}")
@@ -130,7 +134,7 @@ class ScheduledBackups:
     async def _step(self, what: str, waiting: Awaitable[_T], progress: Callable[[], str] = str) -> _T:
         """Wait for one step of a backup, and report it as a problem if it takes very long.
 
-        :param progress: returns a text that changes as long as the step advances. It is no problem then.
+        :param progress: returns a text that changes while the step advances. A step that advances is not reported.
         """
         seen = progress()
 
@@ -159,30 +163,43 @@ class ScheduledBackups:
         period = self.interval_seconds
         if not metrics.ready:
             return
+
         time = int(self._wall_clock())
         due = time // period * period
         if self.last is not None and due <= self.last.time_ms // 1000 <= time:
             return
+
         cluster = metrics.cluster_id[:8]
         latest = _name(cluster, time)
         self.last = await self._run(self._newest, latest)
         if self.last is not None and self.last.time_ms >= 1000 * due:
             self.problem = ""
             return
+
         now = self._clock.seconds()
         if due != self._due:
             self._due = due
             self._due_since = now
-        turn = [each.node_id for each in metrics.members].index(metrics.node_id)
+
+        position = [each.node_id for each in metrics.members].index(metrics.node_id)
+        delay = position * min(_STAGGER_SECONDS, period / 10)
         if self._skip:
             self._skip -= 1
-        elif now - self._due_since >= turn * min(_STAGGER_SECONDS, period / 10):
-            self._skip, self._next_skip = self._next_skip, min(2 * self._next_skip + 1, _MAX_SKIPPED)
-            await self._take(_name(cluster, due), f".{metrics.name}.tmp")
-            await self._run(self._delete_old, latest)
-            self.last = await self._run(self._newest, latest)
-            self.problem = ""
-            self._skip = self._next_skip = 0
+            return
+        if now - self._due_since < delay:
+            return
+
+        # Back off in advance, in case this attempt fails.
+        self._skip = self._next_skip
+        self._next_skip = min(2 * self._next_skip + 1, _MAX_SKIPPED)
+
+        await self._take(_name(cluster, due), f".{metrics.name}.tmp")
+        await self._run(self._delete_old, latest)
+        self.last = await self._run(self._newest, latest)
+
+        self.problem = ""
+        self._skip = 0
+        self._next_skip = 0
 
     async def _take(self, name: str, suffix: str) -> None:
         """Take a backup.
@@ -191,8 +208,8 @@ class ScheduledBackups:
         """
         path = os.path.join(self._config.directory, name)
         serving = self._node.serving
-        opening = self._step("a snapshot", serving.open_backup(), lambda: serving.snapshot_progress)
-        with closing(await opening) as backup:
+        backup = await self._step("a snapshot", serving.open_backup(), lambda: serving.snapshot_progress)
+        with closing(backup):
             await self._run(self._make_room, suffix, backup.size, self._node.metrics().needed_bytes)
             file = await self._run(_NewFile, path, path + suffix)
             try:
@@ -211,10 +228,11 @@ class ScheduledBackups:
         :param latest: the name that a backup taken now would have. Backups dated later sort first, because they were
             taken earlier, with a wrong clock.
         """
-        pattern = re.compile(re.escape(latest.partition("-")[0]) + r"-[0-9]{8}T[0-9]{6}Z\.backup")
+        cluster, _, _ = latest.partition("-")
+        pattern = re.compile(re.escape(cluster) + r"-[0-9]{8}T[0-9]{6}Z\.backup")
         if not os.path.isdir(self._config.directory):
             os.mkdir(self._config.directory, mode=0o700)  # not its parents: a volume may be missing there
-        names = filter(pattern.fullmatch, os.listdir(self._config.directory))
+        names = [name for name in os.listdir(self._config.directory) if pattern.fullmatch(name)]
         return sorted(names, key=lambda name: (name <= latest, name))
 
     def _newest(self, latest: str) -> BackupStatus | None:

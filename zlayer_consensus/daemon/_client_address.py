@@ -37,7 +37,9 @@ def check_client_address(config: NodeConfig, node: ConsensusNode, reactor: Any) 
     """
     address = config.client_address
     # With this token the node recognises itself, and may read nothing but its status.
-    token = config.clients.issue_token(Principal("this node", {})) if config.clients else ""
+    token = ""
+    if config.clients:
+        token = config.clients.issue_token(Principal("this node", {}))
     agent = Agent.usingEndpointFactory(reactor, Endpoints(reactor, _TIMEOUT))
 
     async def check() -> str:
@@ -89,7 +91,14 @@ async def _who_serves(agent: Agent, address: str, incarnation: str, reactor: Any
     length: Any = response.length
     if response.code != 200 or not isinstance(length, int) or length > _MAX_STATUS_BYTES:
         response.deliverBody(_Unread())
+
         # Other codes may come from a proxy, which may ask for a password or redirect.
-        return "another kind of server responds there" if response.code == _NOT_FOUND else ""
-    status = json.loads(await content(response).addTimeout(_TIMEOUT, reactor))
-    return "" if status["incarnation"] == incarnation else f"node {status['id']} responds there"
+        if response.code == _NOT_FOUND:
+            return "another kind of server responds there"
+        return ""
+
+    body = await content(response).addTimeout(_TIMEOUT, reactor)
+    status = json.loads(body)
+    if status["incarnation"] != incarnation:
+        return f"node {status['id']} responds there"
+    return ""

@@ -15,7 +15,7 @@ from twisted.python.failure import Failure
 from ..errors import ConsensusError, MainFailed
 
 _LISTENERS: Final = internet.StreamServerEndpointService, internet.TCPServer, internet.SSLServer, internet.UNIXServer
-"""The services that bind a port before their start."""
+"""The services that bind a port in ``privilegedStartService``. They have to be stopped even if they never started."""
 
 _log = Logger("zlayer_consensus.daemon")
 
@@ -30,13 +30,15 @@ class Dependents(MultiService):
         super().__init__()
         self._on_failure = on_failure
         self._starts: dict[int, Deferred[bool]] = {}
-        """By the ``id`` of a child, whether it has started. Its ``running`` cannot be trusted, because many never call
-        the methods of their base class."""
+        """By the ``id`` of a child, a Deferred that says whether its start has succeeded. A child's ``running`` cannot
+        be trusted, because many services never call the methods of their base class."""
         self._has_failed = False
 
     def addService(self, service: IService) -> None:
         """Add a child, and start it if the others have started."""
-        running, self.running = self.running, False  # or the base class would start it, and drop the result
+        # While ``running`` is set, the base class would start the child, and drop the result of its start.
+        running = self.running
+        self.running = False
         try:
             super().addService(service)
         finally:
@@ -78,25 +80,33 @@ class Dependents(MultiService):
     def _stop_group(self, group: MultiService) -> Deferred[Any]:
         was_running = bool(group.running)
         Service.stopService(group)
-        return gatherResults([Deferred.fromCoroutine(self._stop(each, was_running)) for each in list(group)[::-1]])
+        children = list(group)
+        return gatherResults([Deferred.fromCoroutine(self._stop(each, was_running)) for each in reversed(children)])
 
     async def _stop(self, child: IService, was_running: bool) -> None:
         if _is_plain_group(child):
             await self._stop_group(child)
-        elif await self._starts.pop(id(child), succeed(was_running)):  # a running group starts a new child by itself
+            return
+
+        # A child without a recorded start was added to a nested group, which has started it if it was running.
+        has_started = await self._starts.pop(id(child), succeed(was_running))
+        if has_started:
             await maybeDeferred(child.stopService).addErrback(_failed_to_stop, child)
         elif isinstance(child, _LISTENERS):
-            with suppress(Exception):  # it has not even bound its port
+            with suppress(Exception):  # it raises if it has not even bound its port
                 await maybeDeferred(child.stopService)
 
 
 def _is_plain_group(child: IService) -> TypeGuard[MultiService]:
-    """Return whether a child only passes its start and stop on. It would never run a start that is a coroutine."""
+    """Return whether a child is a ``MultiService`` that only passes its start and stop on to its own children.
+
+    These are started directly instead, because a ``MultiService`` would never run a start that is a coroutine.
+    """
     return all(getattr(type(child), name) is getattr(MultiService, name) for name in ("startService", "stopService"))
 
 
 def _failed_to_stop(failure: Failure, child: IService) -> None:
-    if failure.check(ConsensusError):  # as at the last member, which has no majority
+    if failure.check(ConsensusError):  # this is normal at the last member to stop, which has no majority
         text = "The dependent service {name} has stopped with an error: {error}"
         _log.warn(text, name=_name_of(child), error=failure.value)
     else:

@@ -197,7 +197,10 @@ def _embedded(
             f"a node's service uses files, sockets and threads, so it needs a real reactor, not a "
             f"{type(reactor).__name__}. To test on a manual clock, use zlayer_consensus.testing.Cluster"
         )
-    application = as_application(_NO_APPLICATION if application is None else application)
+    if application is None:
+        application = _NO_APPLICATION
+    application = as_application(application)
+
     try:
         service = NodeService(configure(), application, reactor, replacements=replacements)
     except ConsensusError as error:
@@ -206,8 +209,13 @@ def _embedded(
         raise
     if exit_on_failure:
         service._exits_on_failure = True
-        _ = service.when_stopped().addCallback(lambda cause: None if cause is None else exit_now(cause))
+        _ = service.when_stopped().addCallback(_exit_if_failed)
     return service
+
+
+def _exit_if_failed(cause: BaseException | None) -> None:
+    if cause is not None:
+        exit_now(cause)
 
 
 class OwnedProcess(NamedTuple):
@@ -215,7 +223,8 @@ class OwnedProcess(NamedTuple):
 
     :param descriptors: how many file descriptors it may use.
     :param collector_stats: the statistics of the garbage collector, for the status and the metrics.
-    :param sites: the node adds its clients' site, so that the process can tell why its memory grows.
+    :param sites: a list to which the node adds its site for clients, so that the process can tell whether its memory
+        grows because of connections.
     """
 
     descriptors: int
@@ -248,13 +257,18 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._config = config
         self._application = application
         self._reactor = reactor
-        # An embedded node leaves half of the descriptors to its host.
-        limits = connection_limits(descriptor_limit(reactor) // 2 if owned is None else owned.descriptors)
+
+        if owned is None:
+            descriptors = descriptor_limit(reactor) // 2  # an embedded node leaves half of them to its host
+        else:
+            descriptors = owned.descriptors
+        limits = connection_limits(descriptors)
         budget = TimeBudget(reactor)
         transport = make_transport(config, reactor, limits.peers, replacements.transport, may_be_mounted=owned is None)
         self._network = None if ITransport.providedBy(transport) else transport
         """The network, if the program serves the peers in its own site."""
         self._peer_listener = PeerListener(transport, config, reactor)
+
         log_store, snapshots = make_stores(config, application, reactor, replacements)
         self._own_stores = replacements.store_names(snapshots)
         self._log_store = log_store
@@ -277,10 +291,12 @@ class NodeService(Service, Generic[Request, Response, State]):
             self._listener = SiteListener(reactor, "listen.client", config.client_endpoint, site, config.client_tls)
             if owned is not None:
                 owned.sites.append(site)
+
         self._backups: ScheduledBackups | None = None
         if config.backup is not None:
             executor = ThreadExecutor(reactor, "backups")
             self._backups = ScheduledBackups(config.backup, config.data_dir, self.node, executor, reactor, time.time)
+
         components = Components(
             collector_stats=None if owned is None else owned.collector_stats,
             site=None if self._listener is None else self._listener.site,
@@ -306,7 +322,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         self._exits_on_failure = False
         self._used = False
         """Whether ``startService`` or ``stopService`` was called."""
-        self._stopping = self._stopped = False
+        self._stopping = False
+        self._stopped = False
         self._waiters: list[Deferred[BaseException | None]] = []
         _ = self.node.when_stopped().addCallback(self._node_stopped)
 
@@ -362,8 +379,9 @@ class NodeService(Service, Generic[Request, Response, State]):
         """
         if self._stopped:
             return succeed(self.error)
-        self._waiters.append(Deferred())
-        return self._waiters[-1]
+        waiter: Deferred[BaseException | None] = Deferred()
+        self._waiters.append(waiter)
+        return waiter
 
     def privilegedStartService(self) -> None:
         """Bind the ports, also those of the :attr:`dependents`, before the process drops its privileges.
@@ -373,7 +391,8 @@ class NodeService(Service, Generic[Request, Response, State]):
         :raises AddressInUse: if one of the node's ports cannot be bound.
         :raises RuntimeError: if the service was started or stopped before.
         """
-        if (error := self._bind()) is not None:
+        error = self._bind()
+        if error is not None:
             if self._exits_on_failure:  # the error probably ends the process before the reactor runs
                 atexit.register(exit_now, error)
             raise error
@@ -421,6 +440,7 @@ class NodeService(Service, Generic[Request, Response, State]):
     # Starting
 
     async def _start(self) -> None:
+        """Recover the node, serve clients, bootstrap or join the cluster, and then start the code that uses it."""
         config = self._config
         node = self.node
         clients = self._host.listener.clients
@@ -430,33 +450,42 @@ class NodeService(Service, Generic[Request, Response, State]):
         await self._disk.run(check_own_stores, config.data_dir, self._own_stores)
         for name, tls in config.certificates.items():
             node.repeat(f"reloading [tls.{name}]", tls.refresh, _REFRESH_SECONDS)
+
         _log.info("node {id} is recovering its data from {path}", id=config.node_id, path=config.data_dir)
         # Before the node starts, because the imports take 0.1 s, which would delay heartbeats.
         from ._api._resource import client_resource
 
         pages = application_resource(self._application, node, config.sources.of("node.application"))
         root = client_resource(self._host, pages, record_history(node, self._reactor))
+
         await node.start()
         if self._own_stores:
             await self._disk.run(mark_own_stores, config.data_dir, self._own_stores, bool(node.cluster_id))
         await self._check_cluster_mark()
+
         if self._network is not None and clients:
             node.repeat("comparing tokens", partial(shared_token, self._network, clients), _TOKEN_SECONDS)
         if clients:
             clients.refresh()
             node.repeat("reloading tokens", clients.refresh, _TOKEN_SECONDS)
+
         self._mounted.target = root
         if self._listener is not None:
             root.serve_at(self._listener.site)
             self._tasks.append(check_client_address(config, node, self._reactor))
         if self._backups is not None:
             self._backups.start()
+
+        text = "node {id} has started; peers reach it at {peer}"
+        if self._listener is not None:
+            text += ", clients at {client}"
         _log.info(
-            "node {id} has started; peers reach it at {peer}" + (", clients at {client}" if self._listener else ""),
+            text,
             id=config.node_id,
             peer=config.peer_address,
             client=config.client_address,
         )
+
         if "log" not in self._own_stores:
             self._tasks.append(Deferred.fromCoroutine(self._watch_for_volume()).addErrback(self._fail))
         if node.cluster_id or not config.join:
@@ -465,6 +494,7 @@ class NodeService(Service, Generic[Request, Response, State]):
         if config.join:
             await node.join(list(config.join))
         await self._check_cluster_mark()
+
         # Unlike ``wait.ready``, this does not fail at an unfit member, which has to go on voting.
         await node.wait.metrics(lambda status: status.ready)
         await deferLater(self._reactor, 0)  # so that the program's code does not run inside the node's notification
@@ -474,15 +504,19 @@ class NodeService(Service, Generic[Request, Response, State]):
             self._main = Deferred.fromCoroutine(self._run_main(self._application.main)).addErrback(self._fail)
 
     async def _check_cluster_mark(self) -> None:
-        """Record that a log store of the program belongs to a cluster, or refuse it if it has lost that."""
-        if "log" in self._own_stores and not is_in_memory(store := self._log_store):
+        """For a log store of the program, record in the data directory that it belongs to a cluster.
+
+        If that was recorded earlier and the store has no cluster now, it has lost its data, and the start is refused.
+        """
+        if "log" in self._own_stores and not is_in_memory(self._log_store):
             has_cluster = bool(self.node.cluster_id)
-            location = getattr(store, "location", "the log")
+            location = getattr(self._log_store, "location", "the log")
             await self._disk.run(check_cluster_mark, self._config.data_dir, location, has_cluster)
 
     def _log_settings(self) -> None:
         config = self._config
-        if overrides := config.sources.overrides():
+        overrides = config.sources.overrides()
+        if overrides:
             _log.info("The environment sets {overrides}", overrides=overrides)
         if config.unread_variables:
             _log.warn(
@@ -495,7 +529,8 @@ class NodeService(Service, Generic[Request, Response, State]):
             _log.info("{line}", line=line)
         if config.exposure:
             _log.warn("{line}", line=config.exposure)
-        for line in config.warnings:  # trial takes an event with the field "warning" for one of Python's, and fails
+        # The field is not called "warning", because trial would take such an event for a Python warning, and fail.
+        for line in config.warnings:
             _log.info("{line}", line=line)
         for name, bound in self._bound.items():
             endpoint = getattr(config, f"{name}_endpoint")
@@ -524,7 +559,8 @@ class NodeService(Service, Generic[Request, Response, State]):
                 return
             identity = await self._disk.run(read_identity, RealFileSystem(), path)
             metrics = self.node.metrics()
-            if not metrics.cluster_id and (identity is None or identity.incarnation.hex() != metrics.incarnation):
+            is_other_directory = identity is None or identity.incarnation.hex() != metrics.incarnation
+            if is_other_directory and not metrics.cluster_id:
                 raise StorageFailed("use", path, "a volume was mounted there after the start; start the node again")
 
     # Stopping

@@ -91,7 +91,10 @@ class ProcessService(MultiService):
         super().startService()
 
     def _connections(self) -> int:
-        """Count each call and each watch as a connection: it has as many objects, and a client can open thousands."""
+        """Return the number of connections, for :func:`collect_on_growth`.
+
+        Each call and each watch counts as one, too: it has as many objects, and a client can open thousands.
+        """
         return len(self._reactor.getReaders()) + sum(site.calls + site.admission.taken for site in self._owned.sites)
 
     def _exit(self, error: BaseException | None) -> None:

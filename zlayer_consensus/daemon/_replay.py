@@ -46,8 +46,11 @@ def replay(
         raise TypeError(f"the application returns the same {type(machine).__qualname__} each time; make a new one")
     if read is None and IWorkingDirectory.providedBy(machine):
         raise TypeError(f"{type(machine).__qualname__} is closed after the replay, so pass a function that reads it")
+
+    path = os.fspath(source)
+    snapshots_path = None if snapshots is None else os.fspath(snapshots)
     with (
-        open_history(os.fspath(source), first, before, None if snapshots is None else os.fspath(snapshots)) as saved,
+        open_history(path, first, before, snapshots_path) as saved,
         open_replica(application, machine, saved) as replica,
     ):
         replica.expect_digests(saved.entries(), only_newest=False)
@@ -61,7 +64,8 @@ def machine_to_replay(application: Application) -> IStateMachine:
 
     :raises CannotReplay: if the application is a class.
     """
-    if (found := as_application(application)).description is not None:
+    found = as_application(application)
+    if found.description is not None:
         instead = "its log has the results, which zconsensus log dump --changes shows"
         raise CannotReplay(f"{found.name} is a class, and only a state machine can be replayed; {instead}")
     return found.make_machine()
@@ -78,7 +82,8 @@ def open_replica(
     replica = OfflineReplica(application, machine)
     with ExitStack() as cleanup:
         if IWorkingDirectory.providedBy(machine):
-            replica.open(os.path.abspath(cleanup.enter_context(TemporaryDirectory(".tmp", "zconsensus-", beside))))
+            directory = cleanup.enter_context(TemporaryDirectory(".tmp", "zconsensus-", beside))
+            replica.open(os.path.abspath(directory))
             cleanup.callback(replica.close)
         if saved.chunks is not None:
             replica.load(saved.point, saved.chunks)

@@ -62,7 +62,10 @@ def run(
     replacements = Replacements.of(log_store, state_machine, transport)
     if log_level is None and log_format != "text":
         raise TypeError("log_format has no effect with log_level=None, which leaves logging to the program")
-    log = {"format": log_format} | ({} if log_level is None else {"level": log_level})
+
+    log = {"format": log_format}
+    if log_level is not None:
+        log["level"] = log_level
     tables = {"listen": listen, "tls": tls, "clients": clients, "backup": backup, "log": log}
     configure = partial(
         config_from_arguments,
@@ -109,14 +112,16 @@ def _run(
         settings = configure()
         install_monotonic_clock(reactor)
         service = ProcessService(settings, application, reactor, process, foreground, replacements)
+
     observer = observer_for(foreground, settings.log, reactor)
     if observer is not None:
         globalLogBeginner.beginLoggingTo([observer], redirectStandardIO=False)
+
     service.privilegedStartService()
     service.startService()
-    stopping: Any = reactor  # which reactor it is depends on the platform
-    stopping.addSystemEventTrigger("before", "shutdown", service.stopService)
+    any_reactor: Any = reactor  # its type depends on the platform
+    any_reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     stop_on_signals(reactor)
-    stopping.run()
+    any_reactor.run()
     if process.code is not None:
         raise SystemExit(int(process.code))

@@ -49,18 +49,22 @@ def make_transport(
             return _QuicTransport(config, reactor, connections)
         kind = {"stream": StreamNetwork, "http": HttpNetwork}[config.transport]
         return TcpTransport(config, reactor, connections, kind)
+
     transport: ITransport | HttpNetwork = own(reactor)
     if not (may_be_mounted and isinstance(transport, HttpNetwork)):
         check_part("transport", ITransport, transport)
-    elif config.clients and (problem := shared_token(transport, config.clients)):
-        raise config.sources.error("clients", UNSET, problem)
+    elif config.clients:
+        problem = shared_token(transport, config.clients)
+        if problem:
+            raise config.sources.error("clients", UNSET, problem)
     return transport
 
 
 def shared_token(network: HttpNetwork, clients: Clients) -> str | None:
     """Return the problem if one of the members' tokens is also that of a client."""
-    for each in network.authorizations():
-        if client := clients.identify(each, str):
+    for authorization in network.authorizations():
+        client = clients.identify(authorization, str)
+        if client:
             return f"the token of {client.name} is also in the members' file, so that client can act as a member"
     return None
 
@@ -174,7 +178,7 @@ class TcpTransport:
         return self._listener.listen()
 
     def _disconnected(self, caller: Envelope) -> None:
-        """Do nothing: the caller has no other connections than those over TCP."""
+        """Called when a peer's last TCP connection has closed. The QUIC transport overrides it to close its own."""
 
     async def stop_listening(self) -> None:
         """See ``ITransport``."""
@@ -194,7 +198,7 @@ class _QuicTransport(TcpTransport):
         self._udp: quic.QuicListener | None = None
 
     def stop(self) -> Deferred[None]:
-        """See ``INetwork``. If only the TCP port could be bound, nobody else calls :meth:`stop_listening`."""
+        """See ``INetwork``. If binding the UDP port has failed, also close the TCP port, since nobody else does."""
         stopping = super().stop()
         if self._udp is None:
             return stopping.addCallback(lambda _: Deferred.fromCoroutine(self.stop_listening()))

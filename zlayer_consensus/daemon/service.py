@@ -134,19 +134,25 @@ class Options(usage.Options):
         if found.error:
             print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")
             raise SystemExit(int(ExitCode.APPLICATION_FAILED))
+
         certificates = [tls.warning for tls in config.certificates.values()]
-        for line in filter(None, (config.exposure, *config.warnings, *certificates, *found.warnings)):
-            print_error(f"warning: {line}")
+        for line in (config.exposure, *config.warnings, *certificates, *found.warnings):
+            if line:
+                print_error(f"warning: {line}")
+
         for line in found.calls:
             print(f"changed: {line}")
         if found.migrations:
             print(f"pending migrations: {', '.join(found.migrations)}; on a copy they took {found.seconds:.1f} s")
-        for line in filter(None, (found.replay, *ignored)):
-            print(line)
-        if overrides := config.sources.overrides():
+        for line in (found.replay, *ignored):
+            if line:
+                print(line)
+        overrides = config.sources.overrides()
+        if overrides:
             print(f"the environment sets {overrides}")
         for kind, name in config.own_stores.items():
             print(f"not checked: the data in the {kind} store {name}; try the application with zconsensus check")
+
         if cluster_id:
             does = f"it belongs to cluster {cluster_id.hex()}"
         elif "log" in config.own_stores:
@@ -178,7 +184,7 @@ def makeService(options: Options) -> IService:
     process.install()
     install_monotonic_clock(reactor)
     twistd: MutableMapping[str, Any] | None = options.parent
-    if twistd is not None and "nodaemon" not in twistd:
+    if twistd is not None and "nodaemon" not in twistd:  # the program is `twist`, which has other options
         twistd = set_up_twist(twistd, options.settings.log, reactor)
     stop_on_signals(reactor, daemonised=twistd is not None and not twistd["nodaemon"])
     with exit_on_error():

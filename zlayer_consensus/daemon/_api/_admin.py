@@ -101,11 +101,14 @@ class AdminApi:
 
         Unlike in etcd, the status stays 200 without a leader: supervisors restart a node that fails this check.
         """
-        alone = Options(request.uri, ("serializable", "exclude")).choice("serializable", ("true", "false")) == "true"
+        options = Options(request.uri, ("serializable", "exclude"))
+        needs_leader = options.choice("serializable", ("true", "false")) != "true"
         if self._node.metrics().stopped:
             raise ApiError(503, "node_stopped", "the node has stopped")
-        reason = "" if alone or self._node.leader_id is not None else "RAFT NO LEADER"
-        return reply_json(request, {"status": "live", "health": "false" if reason else "true", "reason": reason})
+
+        if needs_leader and self._node.leader_id is None:
+            return reply_json(request, {"status": "live", "health": "false", "reason": "RAFT NO LEADER"})
+        return reply_json(request, {"status": "live", "health": "true", "reason": ""})
 
     @route("GET OPTIONS", "/ready", HEALTH)
     def ready(self, request: IRequest) -> bytes:
@@ -150,6 +153,7 @@ class AdminApi:
         node = body.id or body.name
         if not node or (body.id and body.name):
             raise invalid_field("id", "or name must be given, but not both")
+
         member = node, body.peer_address, body.client_address
         if body.role == "voter":
             if body.auto_promote is not None:

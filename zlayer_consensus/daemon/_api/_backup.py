@@ -45,19 +45,21 @@ class BackupApi:
         self._served.add(client)
         try:
             opening = self._node.serving.open_backup(stale=stale, **options.keywords)
-            with closing(await with_progress(request, self._node, opening)) as backup:
+            backup = await with_progress(request, self._node, opening)
+            with closing(backup):
                 await self._send(request, backup)
         finally:
             self._served.remove(client)
         return b""
 
     async def _send(self, request: Any, backup: BackupReader) -> None:
-        if request.startedWriting:  # with the progress
+        if request.startedWriting:  # lines about the progress were sent, so it is too late for headers
             request.write(to_json({"index": backup.index, "bytes": backup.size}))
         else:
             request.setHeader(b"content-type", b"application/octet-stream")
             request.setHeader(b"content-length", b"%d" % backup.size)
             request.setHeader(b"x-zlayer-index", b"%d" % backup.index)
+
         outflow = Outflow(request, self._clock)
         try:
             while data := await backup.read():

@@ -41,7 +41,8 @@ RESERVED: Final = re.compile(
 )
 """Matches the start of the paths that the daemon serves itself."""
 _MOUNTED_SLOTS: Final = {RequestKind.WATCH: 20_000}
-"""The limits in another program's site. That can limit its requests, but not the watches within one of them."""
+"""The limits for a resource that is mounted in another program's site. That site can limit the number of requests, but
+not the watches within one request."""
 
 
 class Host(Generic[Request, Response, State]):
@@ -64,7 +65,10 @@ class Host(Generic[Request, Response, State]):
         self.budget = budget
         self.listener = listener
         site = listener.components.site
-        self.admission = Admission(budget, _MOUNTED_SLOTS, sys.maxsize) if site is None else site.admission
+        if site is None:
+            self.admission = Admission(budget, _MOUNTED_SLOTS, sys.maxsize)
+        else:
+            self.admission = site.admission
 
     def add_route(
         self,
@@ -155,17 +159,18 @@ class Host(Generic[Request, Response, State]):
 
     def _check(self, function: object, is_awaited: bool = False) -> None:
         self._check_open()
-        if not callable(function) or (inspect.iscoroutinefunction(function) and not is_awaited):
-            raise TypeError(
-                f"{function!r} must be a function" + ("" if is_awaited else ", and not a coroutine function")
-            )
+        if is_awaited:
+            if not callable(function):
+                raise TypeError(f"{function!r} must be a function")
+        elif not callable(function) or inspect.iscoroutinefunction(function):
+            raise TypeError(f"{function!r} must be a function, and not a coroutine function")
 
 
 class Listener:
     """The parts of the client listener that exist before the node starts, and what the application has added to them.
 
-    The protocol of another system, such as etcd's, needs these parts themselves. They are not public, so that the HTTP
-    server can change.
+    Code that serves the protocol of another system, such as etcd's, needs direct access to these parts. They are not
+    public, so that the HTTP server can change.
 
     :param clients: the clients that the node knows; without any, everybody may do anything.
     :param allowed_hosts: DNS names at which clients reach this node, besides those of members and of this machine.
@@ -198,7 +203,10 @@ class Listener:
         self.is_complete = False
 
     def add_protocol(self, paths: Iterable[bytes], render: Callable[[ApiError, Head], HttpResponse | None]) -> None:
-        """Give the paths with these first segments errors of their own form, and accept tokens without ``Bearer``."""
+        """Serve another system's protocol at the paths with these first segments.
+
+        Errors at these paths are formatted by ``render``, and a token is accepted without the word ``Bearer``.
+        """
         for path in paths:
             self.errors.renderers[path] = render
             self.gate.plain_token_paths.add(path)
@@ -218,10 +226,15 @@ def make_host(application: Application, node: ConsensusNode, budget: TimeBudget,
     host = Host(node, budget, listener)
     types = application.types
     if types.client_commands is not None or types.client_queries is not None:
-        calls = listener.calls = ApplicationCalls(node, application)
+        calls = ApplicationCalls(node, application)
+        listener.calls = calls
         listener.json_calls = JsonCalls(node, calls, types, listener.config.effective_proposal_timeout)
+
     if application.setup is not None:
         check_has_run("setup", application.setup(host))
-    listener.calls = listener.calls or ApplicationCalls(node, application)  # which tells clients what is missing
+
+    if not listener.calls:
+        # The application serves no calls. This handler refuses each one with an error that says what is missing.
+        listener.calls = ApplicationCalls(node, application)
     listener.is_complete = True
     return host

@@ -48,8 +48,10 @@ class PageResource(Resource):
             refusal = ApiError(405, "method_not_allowed", "this is a page", {b"allow": b"GET, HEAD"})
             return self._errors.reply(request, refusal)
         if not request.postpath:
-            # Relative, for proxies with a prefix. Temporary, because another program may use this port later.
+            # The location is relative, for proxies that add a prefix. The redirect is temporary, because another
+            # program may use this port later.
             return reply(request, 307, b"", _TYPES["txt"], {b"location": b"ui/"})
+
         if not self._files:
             self._files = {
                 each.name: each.read_bytes() for each in files(f"{__package__}.page").iterdir() if each.is_file()
@@ -58,8 +60,10 @@ class PageResource(Resource):
         body = self._files.get(name)
         if body is None:
             return self._errors.reply(request, not_found())
+
         reply(request, 200, body, _TYPES[name.rpartition(".")[2]], _HEADERS)
-        if request.setETag(b'"%b"' % sha256(body).hexdigest()[:32].encode()) is CACHED:
+        digest = sha256(body).hexdigest()[:32]
+        if request.setETag(b'"%b"' % digest.encode()) is CACHED:
             request.responseHeaders.removeHeader(b"content-length")
             return b""
         return body

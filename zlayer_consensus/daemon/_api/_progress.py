@@ -15,13 +15,14 @@ _INTERVAL: Final = 1.0
 
 
 async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T]) -> _T:
-    """Wait for something that needs a snapshot. If the client has asked for it, send a line whenever that has advanced.
+    """Wait for something that needs a snapshot. If the client has asked for it, report progress in lines of text.
 
     The first line starts the response, with status 200. The route's result, or its error, then follows as a line of
     JSON. A snapshot that hangs sends nothing, so the client's timeout ends the wait.
     """
     if request.getHeader(_HEADER) != b"yes":
         return await waiting
+
     timer: Any
 
     def report(before: str) -> None:
@@ -30,6 +31,7 @@ async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T
         timer = node.clock.callLater(_INTERVAL, report, progress)
         if progress in (before, ""):
             return
+
         if not request.startedWriting:
             for name, value in _RESPONSE_HEADERS.items():
                 request.setHeader(name, value)

@@ -30,8 +30,14 @@ class Mismatch(NamedTuple):
 def is_for_this_machine(endpoint: str) -> bool:
     """Return whether the endpoint's description shows that only processes of this machine can connect to it."""
     endpoint = re.sub("^(haproxy:)+", "", endpoint)
+    if endpoint.startswith("unix:"):
+        return True
+
     bound = bound_to(endpoint)
-    return endpoint.startswith("unix:") or (bound is not None and bound[0].is_loopback)
+    if bound is None:
+        return False
+    interface, _ = bound
+    return interface.is_loopback
 
 
 def mismatch(endpoint: str, address: str) -> Mismatch | None:
@@ -45,28 +51,46 @@ def mismatch(endpoint: str, address: str) -> Mismatch | None:
     if bound is None:
         return None
     interface, port = bound
-    host, _, its_port = address.rpartition(":")
-    near = is_loopback(address)
-    if int(its_port) != port:
-        return Mismatch(f"listens at port {port}, and others are told {address}", False)
+    host, _, advertised_port = address.rpartition(":")
+    is_local = is_loopback(address)
+    if int(advertised_port) != port:
+        return Mismatch(f"listens at port {port}, and others are told {address}", certain=False)
+
     try:
         wanted: IPv4Address | IPv6Address | None = ip_address(host.strip("[]"))
     except ValueError:
         wanted = None
-    reason = None
-    if interface.version == 4 and wanted is not None and wanted.version == 6:
-        reason = "listens on IPv4 only"
-    elif interface.version == 6 and not interface.is_unspecified and wanted is not None and wanted.version == 4:
-        reason = "listens on IPv6 only"
-    elif interface.is_loopback and not near:
-        reason = "listens for this machine only"
-    elif not interface.is_unspecified and (
-        interface != wanted if wanted is not None else near != interface.is_loopback
-    ):
-        reason = f"listens at {interface} only"
+
+    reason = _why_unreachable(interface, wanted, is_local)
     if reason is None:
         return None
-    return Mismatch(f"{reason}, and others are told {address}{_remedy(wanted, port)}", near)
+    return Mismatch(f"{reason}, and others are told {address}{_remedy(wanted, port)}", certain=is_local)
+
+
+def _why_unreachable(
+    interface: IPv4Address | IPv6Address, wanted: IPv4Address | IPv6Address | None, is_local: bool
+) -> str | None:
+    """Return why the advertised host does not lead to a listener at ``interface``, or None if it may.
+
+    :param wanted: the advertised host, or None if that is a name.
+    :param is_local: whether the advertised host is a loopback address or name.
+    """
+    if wanted is not None:
+        if interface.version == 4 and wanted.version == 6:
+            return "listens on IPv4 only"
+        if interface.version == 6 and wanted.version == 4 and not interface.is_unspecified:
+            return "listens on IPv6 only"
+
+    if interface.is_loopback and not is_local:
+        return "listens for this machine only"
+    if interface.is_unspecified:
+        return None
+
+    if wanted is None:
+        may_match = is_local == interface.is_loopback
+    else:
+        may_match = interface == wanted
+    return None if may_match else f"listens at {interface} only"
 
 
 def loopback_warning(endpoint: str, bound: str, address: str) -> str | None:
@@ -79,8 +103,10 @@ def loopback_warning(endpoint: str, bound: str, address: str) -> str | None:
     :param address: the advertised ``host:port``.
     :return: the warning, or None if there is none or :func:`mismatch` reports the problem.
     """
-    near = bound.startswith("127.") or bound == "::1"
-    if not near or is_loopback(address) or mismatch(endpoint, address) is not None:
+    is_bound_to_loopback = bound.startswith("127.") or bound == "::1"
+    if not is_bound_to_loopback or is_loopback(address):
+        return None
+    if mismatch(endpoint, address) is not None:
         return None
     return (
         f"{endpoint} listens at {bound}, for this machine only, and others are told {address}. Correct the name in "
@@ -92,12 +118,17 @@ def bound_to(endpoint: str) -> tuple[IPv4Address | IPv6Address, int] | None:
     """Return interface and port of a TCP endpoint, or None if they cannot be determined from the description."""
     kind, *arguments = (part.replace("\\", "") for part in _SEPARATOR.split(endpoint))
     named = dict(argument.split("=", 1) for argument in arguments if "=" in argument)
-    plain = [argument for argument in arguments if "=" not in argument]
-    if kind not in _EVERYWHERE or len(plain) + ("port" in named) != 1:
+    ports = [argument for argument in arguments if "=" not in argument]  # the only positional argument is the port
+    if "port" in named:
+        ports.append(named["port"])
+    if kind not in _EVERYWHERE or len(ports) != 1:
         return None
+
     interface = named.get("interface") or _EVERYWHERE[kind]
+    if interface == "localhost":
+        interface = "127.0.0.1"
     try:
-        return ip_address("127.0.0.1" if interface == "localhost" else interface), int(named.get("port", *plain))
+        return ip_address(interface), int(ports[0])
     except ValueError:
         return None
 
@@ -114,6 +145,8 @@ def _remedy(wanted: IPv4Address | IPv6Address | None, port: int) -> str:
 def remote_and_loopback(peers: Iterable[str]) -> tuple[str, str] | None:
     """Return a remote and a loopback address from ``peers``, or None unless there are both."""
     addresses = list(peers)
-    near = next((address for address in addresses if is_loopback(address)), None)
-    far = next((address for address in addresses if not is_loopback(address)), None)
-    return None if near is None or far is None else (far, near)
+    local = next((address for address in addresses if is_loopback(address)), None)
+    remote = next((address for address in addresses if not is_loopback(address)), None)
+    if local is None or remote is None:
+        return None
+    return remote, local

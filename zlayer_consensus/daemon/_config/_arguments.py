@@ -44,7 +44,7 @@ def config_from_arguments(
     source = "zlayer_consensus.node_service" if embedded else "zlayer_consensus.run"
     if type(node_id) is not int:
         raise ConfigFileError(source, "node_id", node_id, "must be a number")
-    if isinstance(members, Mapping):  # node_service has converted its own
+    if isinstance(members, Mapping):  # only `run` gets here with one: node_service converts a mapping first
         advice = "needs client addresses, too: pass a list of InitialMember(id, peer_address, client_address)"
         raise ConfigFileError(source, "members", UNSET, advice)
     for at, member in enumerate(members, 1):
@@ -53,26 +53,34 @@ def config_from_arguments(
         for name, address in _addresses(member).items():
             if address.endswith(":0"):
                 raise ConfigFileError(source, f"{name}_address of member {member.node_id}", address, _NO_PORT_0)
+
     ids = [member.node_id for member in members]
     if node_id not in ids:
         raise ConfigFileError(source, "members", ids, f"lacks this node itself (id {node_id})")
     own = members[ids.index(node_id)]
     if config is not None and not isinstance(config, ConsensusConfig):
         raise ConfigFileError(source, "config", config, "must be a zlayer_consensus.ConsensusConfig")
+
     document: dict[str, Any] = {name: dict(table or {}) for name, table in tables.items()}
     listen = document.setdefault("listen", {})
     addresses = _addresses(own)
     if not embedded or "client" in listen:
         addresses["client"] = own.client_address
     for name, address in addresses.items():
-        if (rule := address_rule(address)) is not None:
+        rule = address_rule(address)
+        if rule is not None:
             raise ConfigFileError(source, f"{name}_address of member {node_id}", address, rule)
         host, _, port = address.rpartition(":")
         listen.setdefault(name, f"tcp:{port}:interface={quoteStringArgument(host.strip('[]'))}")
+
     if callable(transport):
-        if "peer" in (tls := document.setdefault("tls", {})):
+        tls = document.setdefault("tls", {})
+        if "peer" in tls:
             raise ConfigFileError(source, "tls.peer", UNSET, "would have no effect on a transport of your own")
-        transport, tls["peer"] = "stream", {"insecure": True}  # ours is not created, so it exposes nothing
+        # These values only satisfy the parser. The built-in transport is not created, so nothing is exposed.
+        transport = "stream"
+        tls["peer"] = {"insecure": True}
+
     document["advertise"] = addresses
     document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
     document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}
@@ -80,10 +88,14 @@ def config_from_arguments(
     if join:
         document["cluster"]["join"] = list(join)
         document["node"]["name"] = own.name
+
     settings = parse_config(document, Sources(source), clients_optional=embedded)
     unread = tuple(setting_variables(os.environ))
     return attrs.evolve(settings, consensus=config or settings.consensus, unread_variables=unread)
 
 
 def _addresses(member: InitialMember) -> dict[str, str]:
-    return {"peer": member.peer_address} | ({"client": member.client_address} if member.client_address else {})
+    addresses = {"peer": member.peer_address}
+    if member.client_address:
+        addresses["client"] = member.client_address
+    return addresses

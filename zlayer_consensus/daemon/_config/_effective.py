@@ -38,11 +38,12 @@ def effective_config(config: NodeConfig) -> EffectiveConfig:
     """
     identity = read_identity(RealFileSystem(), config.data_dir)
     if identity is None or not identity.cluster_id:
-        for error in config.first_start_errors:
-            raise error
+        if config.first_start_errors:
+            raise config.first_start_errors[0]
         listed = next((each.name for each in config.members if each.node_id == config.node_id), "")
         _check_certificate(config, config.name or listed or default_name(config.node_id))
         return EffectiveConfig(config, b"", ())
+
     check_node(identity, config.node_id, config.name, config.data_dir)
     ignored = []
 
@@ -61,6 +62,7 @@ def effective_config(config: NodeConfig) -> EffectiveConfig:
         given = config.consensus.cluster_name
         if given not in (original, ConsensusConfig().cluster_name):
             note("node.cluster_name", given, f"the cluster was created as {json.dumps(original, ensure_ascii=False)}")
+
     _check_certificate(config, name or default_name(identity.node_id))
     return EffectiveConfig(
         attrs.evolve(config, node_id=identity.node_id, name=name), identity.cluster_id, tuple(ignored)

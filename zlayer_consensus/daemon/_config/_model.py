@@ -87,7 +87,10 @@ class NodeConfig:
 
     @property
     def may_start_empty(self) -> bool:
-        """Whether the node would bootstrap a cluster unasked, although it is no trial on loopback."""
+        """Whether the node would bootstrap a cluster without being told to, unless all its addresses are loopback.
+
+        A cluster on loopback addresses is taken to be a trial, which may start empty.
+        """
         is_trial = all(is_loopback(each) for each in (self.peer_address, self.client_address) if each)
         return not (self.existing or self.join or is_trial)
 

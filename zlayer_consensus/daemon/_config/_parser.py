@@ -89,11 +89,18 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
 
     members = tuple(_members(file, clients_optional))
     owner = _owner(data_dir)
-    who = (owner.node_id, owner.name) if owner else (node.id, node.name)
-    own = next((each for each in members if each.name == who[1]), None)
-    own = own or next((each for each in members if each.node_id == who[0] != 0), None)
-    unlisted = (who[1] or str(who[0])) if members and own is None else ""
+    node_id = owner.node_id if owner else node.id
+    name = owner.name if owner else node.name
+    own = _own_entry(members, node_id, name)
+    unlisted = ""
+    if members and own is None:
+        unlisted = name or str(node_id)
     peer, client = _advertised(file.advertise, own, owner, unlisted)
+
+    backup = None
+    if file.backup is not None:
+        backup = replace(file.backup, directory=sources.resolve(file.backup.directory))
+
     config = NodeConfig(
         sources=sources,
         node_id=node.id or (own.node_id if own else 0),
@@ -112,7 +119,7 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
         existing=file.cluster.existing,
         consensus=_consensus(file),
         storage=file.storage,
-        backup=file.backup and replace(file.backup, directory=sources.resolve(file.backup.directory)),
+        backup=backup,
         clients=clients,
         log=file.log,
         peer_tls=peer_tls,
@@ -122,6 +129,18 @@ def _node_config(file: ConfigFile, sources: Sources, with_keys: bool, clients_op
     return attrs.evolve(config, first_start_errors=tuple(_first_start_errors(config, own)), warnings=warnings)
 
 
+def _own_entry(members: tuple[ConfiguredMember, ...], node_id: int, name: str) -> ConfiguredMember | None:
+    """Return this node's entry in the list of members: the one with its name, or else the one with its id."""
+    for member in members:
+        if member.name == name:
+            return member
+    if node_id != 0:
+        for member in members:
+            if member.node_id == node_id:
+                return member
+    return None
+
+
 def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Iterator[ConfigFileError]:
     """Yield the errors that matter only on a node's first start."""
     sources = config.sources
@@ -129,6 +148,7 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
     name = config.name
     members = config.members
     join = config.join
+
     if not node_id:
         yield sources.error("node.id", UNSET, "is missing; it must be a positive integer that no member has ever had")
     elif own is not None and own.node_id != node_id:
@@ -136,6 +156,7 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
     if not members and not join:
         rule = "is missing; name the initial members here, or running ones in cluster.join"
         yield sources.error("cluster.members", UNSET, rule)
+
     if join:
         if config.peer_address.lower() in {address.lower() for address in join}:
             rule = f"names this node itself ({config.peer_address}); it must name running members"
@@ -144,6 +165,7 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
         return
     if config.existing:
         return  # the list may only serve to find the cluster; a bootstrap checks it
+
     addresses: list[tuple[str, str]] = []
     for at, member in enumerate(members):
         key = f"cluster.members[{at + 1}]"
@@ -156,6 +178,7 @@ def _first_start_errors(config: NodeConfig, own: ConfiguredMember | None) -> Ite
             yield sources.error(f"{key}.name", member.name, "is also the name of another member")
         addresses += [(f"{key}.peer", member.peer_address), (f"{key}.client", member.client_address)]
     yield from _duplicates(sources, addresses)
+
     if members and own is None:
         mine = f"{name} (id {node_id})" if name else f"id {node_id}"
         yield sources.error("cluster.members", [each.name for each in members], f"lacks this node itself, {mine}")
@@ -201,19 +224,21 @@ def _check_quic(endpoint: str, has_tls: bool, runs_node: bool) -> None:
 def _peer_tls(file: ConfigFile, sources: Sources, with_key: bool) -> PeerTls | None:
     """Return the members' TLS. Without it, the listener must not be reachable from other machines by accident."""
     table = file.tls.peer
-    is_own = file.node.transport not in TRANSPORTS
-    if table != PeerTlsTable(insecure=table.insecure):
-        if is_own:
+    has_own_transport = file.node.transport not in TRANSPORTS
+    has_certificate_keys = table != PeerTlsTable(insecure=table.insecure)
+    if has_certificate_keys:
+        if has_own_transport:
             raise InvalidValue("tls.peer", UNSET, "certificates would have no effect on a transport of your own")
         if table.insecure:
             raise InvalidValue("tls.peer.insecure", True, "contradicts the other keys of this table; remove it or them")
         return peer_tls_of(table, sources, with_key)
+
     if not table.insecure and not is_for_this_machine(file.listen.peer):
         rule = (
             "would let everybody who reaches it control the cluster: name certificates in [tls.peer], which "
             "zconsensus certs makes, or say insecure = true there if only members can reach it"
         )
-        if is_own:
+        if has_own_transport:
             rule = (
                 f"other machines can reach it, and the node cannot tell whether {file.node.transport} authenticates "
                 "them: if it does, say insecure = true in [tls.peer]"
@@ -238,7 +263,10 @@ def _check_authentication(listen: ListenTable, authenticates: bool) -> None:
     if listen.allow_anonymous and authenticates:
         rule = "contradicts the tables [clients.NAME] or the authority in [tls.client]; remove it or them"
         raise InvalidValue("listen.allow_anonymous", True, rule)
-    if not (listen.allow_anonymous or authenticates or not listen.client or is_for_this_machine(listen.client)):
+
+    if listen.allow_anonymous or authenticates:
+        return
+    if listen.client and not is_for_this_machine(listen.client):
         rule = (
             "would let everybody who reaches it read, write and administer: name the clients in [clients.NAME], or "
             "set allow_anonymous = true in [listen] if only trusted clients can reach it"
@@ -263,9 +291,12 @@ def _advertised(
 
     :param unlisted: the name or the id of this node, if there is a list that lacks it.
     """
-    peer = advertise.peer or (own.peer_address if own else "")
-    client = advertise.client or (own.client_address if own else "")
-    if own is None and not (peer and client):
+    peer = advertise.peer
+    client = advertise.client
+    if own is not None:
+        peer = peer or own.peer_address
+        client = client or own.client_address
+    elif not (peer and client):
         who = f", which is node {owner.node_id} according to its data directory" if owner else ""
         rule = f'is missing; it must be the "host:port" at which others reach this node{who}'
         if unlisted:
@@ -286,18 +317,27 @@ def _warnings(config: NodeConfig, client_files: TlsFiles) -> Iterator[ConfigFile
         ("listen.peer", config.peer_endpoint, config.peer_address),
         ("listen.client", config.client_endpoint, config.client_address),
     ):
-        if endpoint and (found := mismatch(endpoint, address)):
-            if found.certain:
-                raise InvalidValue(key, endpoint, found.reason)
-            rule = f"{found.reason}; this works only if a proxy or port mapping forwards from there"
-            yield warning(key, endpoint, rule)
+        if not endpoint:
+            continue
+        found = mismatch(endpoint, address)
+        if found is None:
+            continue
+        if found.certain:
+            raise InvalidValue(key, endpoint, found.reason)
+        rule = f"{found.reason}; this works only if a proxy or port mapping forwards from there"
+        yield warning(key, endpoint, rule)
+
     peers = [config.peer_address, *(each.peer_address for each in config.members), *config.join]
-    if mixed := remote_and_loopback(peers):
-        far, near = mixed
-        rule = f"one node is at {near}, which only its own machine can reach, and another at {far}"
+    mixed = remote_and_loopback(peers)
+    if mixed is not None:
+        remote, local = mixed
+        rule = f"one node is at {local}, which only its own machine can reach, and another at {remote}"
         yield warning("advertise.peer", config.peer_address, rule)
-    for revoked in config.clients.without_tokens() if config.clients else ():
-        yield warning(f"clients.{revoked}.token", UNSET, "the file is empty; no token is valid")
+
+    if config.clients:
+        for revoked in config.clients.without_tokens():
+            yield warning(f"clients.{revoked}.token", UNSET, "the file is empty; no token is valid")
+
     host = config.client_address.rpartition(":")[0].strip("[]")
     if config.client_tls is not None and host and not config.client_tls.names(host):
         rule = f"does not name {host}, the host in this node's address for clients; they would refuse it"

@@ -47,14 +47,17 @@ def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
 
     reactor.stop = stop_once  # which Twisted's signal handlers call
     reactor.callWhenRunning(_reset_signals_in_children, reactor)  # twistd forks before that, to daemonise
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup
         return
     # Use Twisted's SIGTERM handler: after the shutdown, the received signal terminates the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN if daemonised else reactor.sigTerm)
 
 
 def _reset_signals_in_children(reactor: Any) -> None:
-    """Let signals end a forked child, as ``multiprocessing`` expects. The handlers would only stop the reactor."""
+    """Restore the default signal handlers in a forked child, so that signals end it, as ``multiprocessing`` expects.
+
+    The inherited handlers of Twisted would only try to stop the reactor.
+    """
     defaults: dict[int, Any] = {
         signal.SIGTERM: signal.SIG_DFL,
         signal.SIGHUP: signal.SIG_DFL,
@@ -74,7 +77,7 @@ def _reset_signals_in_children(reactor: Any) -> None:
 
 
 class ProcessExit:
-    """The exit code of a process whose exit belongs to twistd.
+    """Sets the exit code of a process that twistd ends.
 
     Install it before anything else registers with :mod:`atexit`: handlers run in reverse order, so this one comes last.
     A forked child inherits it, which is what daemonising needs.

@@ -22,12 +22,13 @@ def explain(error: BaseException) -> tuple[ExitCode, str]:
     """Return the exit code for an error that ends the node, and one line that says what happened and what to do."""
     while isinstance(error, NodeStopped) and error.cause is not None:
         error = error.cause
-    if not isinstance(error, ConsensusError):
-        code = ExitCode.ADDRESS_IN_USE if isinstance(error, CannotListenError) else exit_code_for(error)
-        text = f"{type(error).__name__}: {error}"
-    else:
+
+    if isinstance(error, ConsensusError):
         code = error.exit_code
         text = f"{error}; {error.advice}" if error.advice else str(error)
+    else:
+        code = ExitCode.ADDRESS_IN_USE if isinstance(error, CannotListenError) else exit_code_for(error)
+        text = f"{type(error).__name__}: {error}"
     return code, safe_text(" ".join(text.split()))
 
 

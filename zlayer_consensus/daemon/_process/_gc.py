@@ -40,12 +40,14 @@ _MAX_GROWTH: Final = 4.0
 _NOTHING_FREED: Final = 0.98
 """Nothing was freed if at least this share of the memory is left."""
 _MORE_CONNECTIONS: Final = 1.2
+"""Growth of the memory is attributed to connections if their number has grown by this factor."""
 _FEW_CONNECTIONS: Final = 100
-"""Growth is put down to connections if there are more than a few, and their number has grown by that factor."""
+"""A rise in the number of connections counts only if there are more than this many."""
 _STILL_GROWING: Final = 1.05
-"""So is the growth that follows, while each measurement exceeds the last by this factor: their requests come later."""
+"""The requests of new connections arrive a little later. So further growth is attributed to the connections, too, for
+as long as each measurement exceeds the previous one by this factor."""
 _MANY_CONNECTIONS: Final = 2000
-"""With more, which add 0.1 s to a collection, it always takes the largest growth."""
+"""This many connections add 0.1 s to a collection. With more, only growth by ``_MAX_GROWTH`` causes one."""
 _GROWTH_INTERVAL: Final = 2.0
 """Seconds between two measurements of the memory."""
 
@@ -112,14 +114,23 @@ def collect_periodically(repeat: _Repeat, work: Callable[[], float] = time.threa
 
     def collect() -> None:
         nonlocal worked
-        number = next(rounds)
-        gc.collect(0 if number % _OLDER else 1 if number % (4 * _OLDER) else 2)
+        gc.collect(_generation_for(next(rounds)))
+
         before = worked
         worked = work()
         idle = worked - before < _IDLE_SHARE * (collecting.interval or 0)
         collecting.interval = _IDLE_INTERVAL if idle else _INTERVAL
 
     collecting = repeat("collecting garbage", collect, _INTERVAL)
+
+
+def _generation_for(round_number: int) -> int:
+    """Return the oldest generation that a round collects."""
+    if round_number % (4 * _OLDER) == 0:
+        return 2
+    if round_number % _OLDER == 0:
+        return 1
+    return 0
 
 
 def _memory() -> tuple[int, int]:
@@ -141,8 +152,10 @@ def collect_on_growth(
 ) -> None:
     """Freeze all objects. Collect the frozen ones, too, whenever the memory has grown by half since the last time.
 
-    So cycles that were frozen while in use take a bounded share of the memory, and a level state causes no long pause.
-    A growing state causes fewer, because a collection that has freed nothing is repeated only after more growth.
+    That bounds the memory of cycles that were frozen while they were in use, and a state of constant size causes no
+    long pause. A growing state causes few, because a collection that has freed nothing is repeated only after more
+    growth.
+
     Growth that comes with more connections does not count: thousands of them make the collection take a second, and
     any client could cause that. For the same reason, it takes more growth while thousands are open.
 
@@ -151,26 +164,41 @@ def collect_on_growth(
     :param memory: returns measures of the process's memory. The growth of any one counts.
     """
     gc.freeze()
-    baseline, connected, growth, is_connecting = memory(), connections(), _GROWTH, False
+    baseline = memory()
+    connected = connections()
+    growth = _GROWTH
+    is_connecting = False
 
     def collect() -> None:
         nonlocal baseline, connected, growth, is_connecting
-        used, count = memory(), connections()
+        used = memory()
+        count = connections()
 
         def has_grown(factor: float) -> bool:
-            return any(now > factor * before > 0 for now, before in zip(used, baseline, strict=True))
+            return any(before > 0 and now > factor * before for now, before in zip(used, baseline, strict=True))
 
         has_more = count > max(_FEW_CONNECTIONS, _MORE_CONNECTIONS * connected)
         is_connecting = has_more or (is_connecting and has_grown(_STILL_GROWING))
         if is_connecting:
-            baseline, connected = tuple(map(max, baseline, used)), max(count, connected)
-        elif has_grown(_MAX_GROWTH if count > _MANY_CONNECTIONS else growth):
-            gc.unfreeze()
-            gc.collect()
-            gc.freeze()
-            gc.collect()  # as in tune_collector
-            baseline, connected = memory(), connections()
-            has_freed = any(now < _NOTHING_FREED * before for now, before in zip(baseline, used, strict=True))
-            growth = _GROWTH if has_freed else min(2 * growth, _MAX_GROWTH)
+            baseline = tuple(max(before, now) for before, now in zip(baseline, used, strict=True))
+            connected = max(count, connected)
+            return
+
+        needed_growth = _MAX_GROWTH if count > _MANY_CONNECTIONS else growth
+        if not has_grown(needed_growth):
+            return
+
+        gc.unfreeze()
+        gc.collect()
+        gc.freeze()
+        gc.collect()  # as in tune_collector
+
+        baseline = memory()
+        connected = connections()
+        has_freed = any(now < _NOTHING_FREED * before for now, before in zip(baseline, used, strict=True))
+        if has_freed:
+            growth = _GROWTH
+        else:
+            growth = min(2 * growth, _MAX_GROWTH)
 
     repeat("collecting frozen garbage", collect, _GROWTH_INTERVAL)

@@ -78,6 +78,7 @@ class SiteListener:
         if not isinstance(result, Failure):
             self._port = result
             return result.getHost()
+
         cause = result.value.socketError if isinstance(result.value, CannotListenError) else result.value
         reason = getattr(cause, "strerror", None) or str(cause)
         if getattr(cause, "errno", None) == errno.EADDRINUSE:
@@ -138,8 +139,10 @@ def _pace_closing(port: Any, budget: TimeBudget) -> IListeningPort:
         def _input_ended(self, reason: Exception) -> None:
             if self.connected:
                 self.stopReading()
-                lost = self.readConnectionLost if isinstance(reason, ConnectionDone) else self.connectionLost
-                lost(Failure(reason))
+                if isinstance(reason, ConnectionDone):
+                    self.readConnectionLost(Failure(reason))
+                else:
+                    self.connectionLost(Failure(reason))
 
     port.transport = Connection
     return IListeningPort(port)
@@ -177,7 +180,8 @@ class _Sockets:
 class _Port(tcp.Port):
     """Accepts connections for a limited time in each turn, and the whole backlog just before it closes.
 
-    Closing would reset them. Their clients may have sent requests, and could not know whether these were executed.
+    Closing the socket would reset the connections in the backlog. Their clients may have sent requests already, and
+    could not know whether these were executed.
     """
 
     reactor: Any
@@ -188,7 +192,7 @@ class _Port(tcp.Port):
         end = clock.seconds() + _ACCEPTING_SECONDS
         while True:
             self.numberAccepts = _ACCEPTS
-            super().doRead()  # raises the number if it has accepted that many, so that more may be waiting
+            super().doRead()  # Twisted increases numberAccepts if it has accepted that many, so more may be waiting
             if self.numberAccepts <= _ACCEPTS or clock.seconds() >= end:
                 return
 

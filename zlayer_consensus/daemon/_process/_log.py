@@ -77,8 +77,12 @@ def as_json(event: LogEvent) -> str:
 
 
 def _plain(value: object) -> object:
-    known = value is None or isinstance(value, bool | int) or (isinstance(value, float) and math.isfinite(value))
-    return value if known else safe_text(safe_str(value))
+    """Return a value as it is if it is a number, a boolean or null in JSON, and otherwise as text."""
+    if value is None or isinstance(value, bool | int):
+        return value
+    if isinstance(value, float) and math.isfinite(value):
+        return value
+    return safe_text(safe_str(value))
 
 
 def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: Any) -> ILogObserver | None:
@@ -102,7 +106,10 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
 
 
 def set_up_twist(twist: MutableMapping[str, Any], config: LogConfig, reactor: Any) -> dict[str, Any]:
-    """Give ``twist`` the observer, which it does not take from the application; return the like options of twistd."""
+    """Install the observer through the options of ``twist``, which does not take one from the application.
+
+    :return: the options of ``twistd`` that correspond to those of ``twist``.
+    """
     twist["fileLogObserverFactory"] = partial(_observer, config, reactor)
     twist["logLevel"] = LogLevel.debug  # the observer filters
     return {

@@ -47,7 +47,7 @@ class BackgroundWriter:
         self._lines: deque[str] = deque()
         self._size = 0
         self._dropped = 0
-        self._writes = False
+        self._is_writing = False
         self._thread: Thread | None = None
 
     def write(self, text: str) -> None:
@@ -58,9 +58,10 @@ class BackgroundWriter:
             while self._size > _MAX_QUEUED and len(self._lines) > 1:
                 self._size -= len(self._lines.popleft())
                 self._dropped += 1
-            if self._writes:
+            if self._is_writing:
                 return
-            self._writes = True
+            self._is_writing = True
+
         thread = Thread(target=self._run, name="log", daemon=True)
         try:
             thread.start()
@@ -81,14 +82,18 @@ class BackgroundWriter:
         while True:
             with self._lock:
                 if not self._lines:
-                    self._writes = False
+                    self._is_writing = False
                     return
                 text = self._lines.popleft()
                 self._size -= len(text)
                 dropped = self._dropped
                 self._dropped = 0
+
             try:
-                self._write((self._show(_notice(dropped)) or "") + text if dropped else text)
+                if dropped:
+                    notice = self._show(_notice(dropped)) or ""
+                    text = notice + text
+                self._write(text)
             except Exception:  # a full disk or a closed terminal; reported with the next line that succeeds
                 with self._lock:
                     self._dropped += dropped + 1
@@ -107,14 +112,16 @@ def _notice(dropped: int) -> LogEvent:
 def _writer_of(file: Any) -> Callable[[str], None]:
     """Return a function that writes text to a file, and blocks until that is done."""
     with suppress(AttributeError, OSError):
-        # Python's own buffer has a lock. If this thread held it while it is blocked, the process could not end.
+        # Write to the descriptor, because Python's own buffer has a lock. If this thread held that lock while it is
+        # blocked, the process could not end.
         descriptor = file.fileno()
 
         def write(text: str) -> None:
             data = text.encode("utf-8", "backslashreplace")
             while data:
                 try:
-                    data = data[os.write(descriptor, data) :]
+                    written = os.write(descriptor, data)
+                    data = data[written:]
                 except BlockingIOError:  # another process has made the pipe non-blocking
                     select.select([], [descriptor], [])
 

@@ -27,11 +27,12 @@ from ....errors import CommandRefused, ConversionError, DomainError, RequestRefu
 from ....node import Application, Applied, ConsensusNode, ConversionStep, describe
 
 FEW_VALUES: Final = 1024
-"""Converting that many takes up to 20 ms, if they are objects with constructors of their own."""
+"""A call with at most this many values is converted in the event loop. That takes up to 20 ms, if the values are
+objects with constructors of their own."""
 _SHORT_BYTES: Final = 64
-"""A query of this size has too few values to take much memory while it waits."""
+"""A query of up to this size has so few values that it may stay decoded while it waits."""
 _MAX_MEASURED_BYTES: Final = 128 << 20
-"""This is more than all live queries together may take."""
+"""Measuring the memory of a live query stops at this size, which is more than all live queries together may take."""
 
 Reserve: TypeAlias = Callable[[int], object]
 _T = TypeVar("_T")
@@ -70,14 +71,16 @@ class ApplicationCalls:
             need(client, Right.WRITE, "propose commands")
             if not self._is_slow(data):
                 return self._propose(self._encode_again(data), client, session, sequence, end, forward)
-            converting = self._convert(partial(self._encode_again, data), data, timeout, False, was_json)
+            encode_again = partial(self._encode_again, data)
+            converting = self._convert(encode_again, data, timeout, is_query=False, was_json=was_json)
         except BaseException:  # code of the application may raise anything
             converting = fail()
+
         _ = converting.addErrback(self._redirect, data, is_query=False)
         return converting.addCallback(self._propose, client, session, sequence, end, forward)
 
     def _encode_again(self, data: bytes) -> EncodedCommand:
-        """Decode a command, and encode it again. So no client chooses the bytes in the log, and all limits hold."""
+        """Decode a command, and encode it again, so that no client chooses the bytes in the log and all limits hold."""
         command = self._decode(self._types.client_command_codec, data, "command")
         return EncodedCommand(command, self._types.encode_request(command))
 
@@ -92,7 +95,8 @@ class ApplicationCalls:
                 encoded, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
             )
 
-        if session and client is not ANYBODY and not serving.is_known_owner(session, client.name):
+        must_own_session = session and client is not ANYBODY
+        if must_own_session and not serving.is_known_owner(session, client.name):
             encoded = encoded._replace(command=self._types.kept_encoded(*encoded))
             return serving.check_session(session, client.name, self.left(end), forward=forward).addCallback(propose)
         return propose(self.left(end))
@@ -102,8 +106,11 @@ class ApplicationCalls:
         check_client = self._application.check_client
         frees_space = self._application.frees_space
         try:
-            if check_client is not None and (returned := check_client(client.name, command)) is not None:
-                raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
+            if check_client is not None:
+                returned = check_client(client.name, command)
+                if returned is not None:
+                    raise TypeError(f"check_client must return None or raise a DomainError, but returned {returned!r}")
+
             frees = frees_space is not None and frees_space(command)
             check_has_run("frees_space", frees)
             return bool(frees)
@@ -128,11 +135,14 @@ class ApplicationCalls:
         try:
             need(client, Right.READ, "send queries")
             if not self._is_slow(data):
-                query = decode() if len(data) <= _SHORT_BYTES else self._types.kept_encoded(decode(), data)
+                query = decode()
+                if len(data) > _SHORT_BYTES:
+                    query = self._types.kept_encoded(query, data)
                 return self._node.serving.query_encoded(query, timeout, stale)
-            converting = self._convert(decode, data, timeout, True, was_json)
+            converting = self._convert(decode, data, timeout, is_query=True, was_json=was_json)
         except BaseException:  # code of the application may raise anything
             converting = fail()
+
         _ = converting.addErrback(self._redirect, data, is_query=True)
         if len(data) > _SHORT_BYTES:
             _ = converting.addCallback(self._types.kept_encoded, data)
@@ -143,7 +153,8 @@ class ApplicationCalls:
     ) -> Deferred[LiveResult]:
         """Wait until an encoded query has a result in this node's state whose digest is not ``known``.
 
-        :param reserve: gets the bytes of memory that the query takes meanwhile, and may refuse them.
+        :param reserve: is called with the bytes of memory that the query takes while it waits. It may raise an error to
+            refuse the query.
         :param needs_leading: whether the wait ends with ``NotLeader`` as soon as another release leads.
         """
 
@@ -160,28 +171,41 @@ class ApplicationCalls:
         return decoding.addCallback(wait)
 
     def _live_query(self, data: bytes) -> Deferred[tuple[Any, Hashable, int]]:
+        """Decode a live query; fires with the query, its key, and its size in memory."""
+
         def convert() -> tuple[Any, Hashable, int]:
             query = self._decode(self._types.client_query_codec, data, "query")
             size = size_of(query.passed if self._types.is_class else query, _MAX_MEASURED_BYTES)
             return query, self._types.query_key(query), size
 
-        return self._convert(convert, data, MAX_TIMEOUT, True, False) if self._is_slow(data) else execute(convert)
+        if self._is_slow(data):
+            return self._convert(convert, data, MAX_TIMEOUT, is_query=True, was_json=False)
+        return execute(convert)
 
     def left(self, end: float) -> float:
-        """Return the timeout for the rest of a call that has to end at a certain time."""
+        """Return the timeout that is left for a call that has to be done by the time ``end``."""
         return max(0.001, end - self._node.clock.seconds())
 
     def _is_slow(self, data: bytes) -> bool:
-        """Return whether a call must not be decoded in the event loop. An unusual encoding may hide its method."""
-        slow = self._types.slow_calls
-        return has_many_values(data) or (bool(slow) and method_in(data) in ("", *slow))
+        """Return whether decoding a call might take so long that it must not be done in the event loop."""
+        slow_methods = self._types.slow_calls
+        if has_many_values(data):
+            return True
+        if not slow_methods:
+            return False
+
+        # An unusual encoding may hide the name of the method, so a call without a name counts as slow.
+        method = method_in(data)
+        return method == "" or method in slow_methods
 
     def _convert(
         self, function: Callable[[], _T], data: bytes, timeout: float, is_query: bool, was_json: bool
     ) -> Deferred[_T]:
-        """Call a function that decodes a call in a thread."""
+        """In a thread, call a function that decodes a call."""
         method = method_in(data)
-        step = ConversionStep(is_query, method if method in self._types.slow_calls else "", is_later=was_json)
+        if method not in self._types.slow_calls:
+            method = ""
+        step = ConversionStep(is_query, method, is_later=was_json)
         return self._node.serving.convert(function, len(data), timeout, step)
 
     def _decode(self, codec: Any, data: bytes, what: str) -> Any:
@@ -191,25 +215,29 @@ class ApplicationCalls:
         try:
             return codec.decode(data)
         except ConversionError as error:
-            if (unknown := self._types.unknown_call(data, error)) is None:
+            unknown = self._types.unknown_call(data, error)
+            if unknown is None:
                 raise
             raise unknown from None
-        except Exception as error:  # the codecs are made for data that one of them has encoded
+        except Exception as error:  # a codec may raise anything for data that no codec has encoded
             raise ConversionError(what, "declared", describe(error)) from error
 
     def _redirect(self, failure: Failure, data: bytes, is_query: bool) -> Failure:
-        """Send the client to the leader if this member does not know a call of a class. The leader may."""
+        """If this member does not know a call of a class, send the client to the leader, which may have newer code."""
         error = failure.value
-        if isinstance(error, UnknownCall) and (
-            redirection := self._node.serving.redirection(error.method, data, is_query)
-        ):
-            raise redirection
+        if isinstance(error, UnknownCall):
+            redirection = self._node.serving.redirection(error.method, data, is_query)
+            if redirection:
+                raise redirection
         return failure
 
     def _check_failed(self, client: Principal, call: Any, failure: Failure) -> RequestRefused:
         """Log an exception of the application, and return the error for the client."""
         assert failure.value is not None
-        name = type(call).__qualname__ if self._application.description is None else call.name
+        if self._application.description is None:
+            name = type(call).__qualname__
+        else:
+            name = call.name
         message = f"the check of {name} has failed with {describe(failure.value)}"
         self._failures.log(
             "A call of client {client} is refused, because {problem}",

@@ -51,7 +51,8 @@ from .._web._streams import Streams
 from ._live_queries import LiveQueryCalls
 
 _FRAME_BYTES: Final = 256 << 10
-"""Replies of this size together are sent at once. No further call of the batch starts until that is possible."""
+"""Once the unsent replies of a batch reach this size, they are sent at once. No further call of the batch starts until
+they have been written."""
 _FRAME_SECONDS: Final = 0.01
 """How long a reply waits for the others of its batch."""
 _ALIVE_SECONDS: Final = 1.0
@@ -62,7 +63,8 @@ _LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WATCH: "wait"}
 CALLS: Final = Policy(
     tuple(Right), RequestKind.DATA, BATCH_LABEL, 256 << 10, some_keys=True, proposes_body=True, in_base64=True
 )
-"""The limit for a proposal in base64 leaves room for the rest of a call, and applies only to clients that may write."""
+"""The policy of ``POST /v1/calls``. For a client that may write, the limit for the body is that of a proposal in
+base64, which leaves room for the rest of a call."""
 
 OnPart = Callable[[bytes], Awaitable[object]]
 
@@ -76,7 +78,11 @@ class CallHandler(Protocol):
     def propose(
         self, client: Principal, data: bytes, *, session: int, sequence: int, timeout: float
     ) -> Awaitable[Applied[bytes]]:
-        """Execute a command. A ``DomainError`` other than ``CommandRefused`` must be its result."""
+        """Execute a command.
+
+        A ``DomainError`` tells the client that the command was applied, with that result. To refuse a command without
+        applying it, raise ``CommandRefused``.
+        """
 
     def query(
         self, client: Principal, data: bytes, *, timeout: float, stale: bool, on_part: OnPart
@@ -91,9 +97,9 @@ class CallHandler(Protocol):
 class _Group(NamedTuple):
     """The calls of a request that are of one kind, and start together.
 
-    :param calls: those that have not started yet, with their positions in the request.
-    :param holder: who takes their slots.
-    :param started: when the request was executed, from which their timeouts count.
+    :param calls: the calls that have not started yet, with their positions in the request.
+    :param holder: the client to which their slots are charged.
+    :param started: when the node began to serve the request. Their timeouts count from this time.
     """
 
     handler: CallHandler
@@ -140,26 +146,36 @@ class CallsApi:
         head = request.head
         if b"?" in head.target:
             Options(head.target, (UNSET_OPTION,))
+
         wanted = head.header(b"x-zlayer-application") or b""
-        name = self._name
-        if (handler := self._handlers.get(wanted)) is None:
-            message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
+        handler = self._handlers.get(wanted)
+        if handler is None:
+            name = self._name
             if wanted in self._handlers:
                 message = f"the application {name!r} has no commands and queries that clients can send in JSON"
+            else:
+                message = f"this client is for the application {text_of(wanted)}, but the cluster runs {name!r}"
             raise ApiError(409, "other_application", message, application=name)
+
         try:
             calls = decode_calls(request.body)
             longest_wait_ms = _longest_wait_ms(head.header(_WAIT_HEADER))
         except ValueError as error:
             raise ApiError(400, "invalid_calls", f"the body is not a batch of calls: {error}") from None
+
         create_stream = partial(self._streams.create, request, content_type=CONTENT_TYPE.encode())
         replies = _Replies(
             len(calls), request.principal, self._headers, create_stream, self._clock, self._budget, self._site
         )
+
         groups: dict[tuple[CallKind, int], deque[tuple[int, Call]]] = defaultdict(deque)
         for position, call in enumerate(calls):
-            wait_ms = 0 if call.kind is CallKind.COMMAND else min(call.timeout_ms, longest_wait_ms)
+            if call.kind is CallKind.COMMAND:
+                wait_ms = 0
+            else:
+                wait_ms = min(call.timeout_ms, longest_wait_ms)
             groups[call.kind, wait_ms].append((position, call))
+
         holder = request.client
         started = self._clock.seconds()
         for (kind, wait_ms), group in groups.items():
@@ -169,21 +185,24 @@ class CallsApi:
     def _admit(self, group: _Group, wait: float) -> None:
         """Take slots for the calls, and start them when the node can serve them.
 
-        :param wait: the seconds for which queries wait, together, for the leader or for a state that can be read.
+        :param wait: how long the group's queries may wait for a read index, or for a readable state, in seconds.
         """
         for position, call in list(group.calls):
             try:
-                if position:  # the first has the request's slot
+                if position > 0:  # the first call uses the slot of the request
                     self._admission.enter(RequestKind.DATA, group.holder)
             except Overloaded as error:
                 group.calls.remove((position, call))
                 self._ended(Failure(error), group, position, has_slot=False)
+
         if group.kind is CallKind.COMMAND or not group.calls:
             self._start(group)
         elif group.kind is CallKind.STALE_QUERY:
-            self._start_after(maybeDeferred(self._node.read_state, lambda _: None, timeout=wait, stale=True), group)
+            readable = maybeDeferred(self._node.read_state, lambda _: None, timeout=wait, stale=True)
+            self._start_after(readable, group)
         else:
-            self._start_after(maybeDeferred(self._node.serving.read_index, timeout=wait), group)
+            read_index = maybeDeferred(self._node.serving.read_index, timeout=wait)
+            self._start_after(read_index, group)
 
     def _start_after(self, waiting: Deferred[Any], group: _Group, has_turn: bool = False) -> None:
         """Start the remaining calls when a Deferred fires. If it fails, so do they."""
@@ -198,22 +217,28 @@ class CallsApi:
         group.replies.calls.append(waiting.addBoth(waited))
 
     def _start(self, group: _Group, has_turn: bool = False) -> None:
-        """Start the calls one after the other, as far as this turn of the event loop and the response allow.
+        """Start the calls in order. Pause when the time budget is used up, or when the client has to read replies.
 
-        :param has_turn: whether the next call has already waited for both.
+        :param has_turn: whether the next call has already waited for both, and so starts in any case.
         """
         _, request, replies, kind, calls, _, started = group
         while calls:
-            # A first command, such as a keepalive, has the request's turn, and does not queue behind other batches.
-            may_wait = not has_turn and (calls[0][0] or kind is not CallKind.COMMAND)
+            # The request has already waited for its turn. If its first call is a command, such as a keepalive, that
+            # does not queue behind other batches again.
+            position, call = calls[0]
+            is_first_command = position == 0 and kind is CallKind.COMMAND
+            may_wait = not has_turn and not is_first_command
             if may_wait and (replies.is_full or self._budget.over):
-                self._start_after(Deferred.fromCoroutine(self._wait(request.principal, replies)), group, has_turn=True)
+                turn = Deferred.fromCoroutine(self._wait(request.principal, replies))
+                self._start_after(turn, group, has_turn=True)
                 return
+
             has_turn = False
-            position, call = calls.popleft()
+            calls.popleft()
             timeout = max(0.001, started + call.timeout_ms / 1000 - self._clock.seconds())
             running = maybeDeferred(self._execute, group, position, call, timeout)
             replies.calls.append(running.addBoth(self._ended, group, position))
+
         if replies.unfinished and kind in (CallKind.QUERY, CallKind.STALE_QUERY):
             replies.keep_alive(self._clock.seconds() - started)
 
@@ -233,24 +258,30 @@ class CallsApi:
     def _ended(self, outcome: Any, group: _Group, position: int, has_slot: bool = True) -> None:
         """Return the slot of a call, count it, and add its reply."""
         _, request, replies, kind, _, holder, started = group
-        if position and has_slot:
+        if position > 0 and has_slot:
             self._admission.leave(RequestKind.DATA, holder)
+
         if not isinstance(outcome, Failure):
-            log_index, data = outcome if kind is CallKind.COMMAND else (0, outcome)
+            if kind is CallKind.COMMAND:
+                log_index, data = outcome
+            else:
+                log_index = 0
+                data = outcome
             reply = Reply(position, RESULT, data, log_index)
             if len(reply.data) > MAX_REPLY_BYTES:
                 reply = Reply(position, *self._encode_error(request, _too_large(reply)), 0)
         elif replies.has_ended and outcome.check(CancelledError):
             return
-        else:  # a defect, too, fails only this call
+        else:  # even an unexpected exception fails only this call, and not the batch
             reply = Reply(position, *self._encode_error(request, outcome.value), 0)
+
         if self._site is not None:
             self._site.count_request(_LABELS.get(kind, "query"), reply.status, self._clock.seconds() - started)
         replies.add(reply)
 
     async def _send_part(self, client: Principal, replies: _Replies, position: int, data: bytes) -> None:
         replies.add(Reply(position, PART, data, 0))
-        del data  # it has to be freed once it is written
+        del data  # or this frame would keep it in memory during the wait
         await self._wait(client, replies)
 
     async def _wait(self, client: Principal, replies: _Replies) -> None:
@@ -294,7 +325,7 @@ class _Replies:
     """The replies to one batch that have not been written yet.
 
     :param count: the number of calls.
-    :param headers: of a response that is written as a whole.
+    :param headers: the header lines for a response that is written as a whole.
     :param create_stream: is called if a frame has to be written before all calls have ended.
     """
 
@@ -312,6 +343,7 @@ class _Replies:
         """The route's result. It fires when the first frame is due."""
         self.has_ended = False
         self.unfinished = count
+        """The number of calls that have not ended."""
         self.calls: list[Deferred[Any]] = []
         """What has been started for the batch, and has to be cancelled if the response ends early."""
         self._client = client
@@ -324,9 +356,13 @@ class _Replies:
         self._size = 0
         self._keeps_alive = False
         self._timer: IDelayedCall | None = None
+        """Fires when the next frame is due."""
         self._sending: Deferred[bytes] | None = None
+        """The running :meth:`_send`, if the response is streamed."""
         self._due: Deferred[None] | None = None
+        """What :meth:`_send` waits for between two frames."""
         self._waiting: list[Deferred[None]] = []
+        """The callers of :meth:`room`."""
 
     @property
     def is_full(self) -> bool:
@@ -335,23 +371,28 @@ class _Replies:
 
     def room(self) -> Deferred[None]:
         """Wait until the replies have been written."""
-        self._waiting.append(Deferred())
-        return self._waiting[-1]
+        written: Deferred[None] = Deferred()
+        self._waiting.append(written)
+        return written
 
     def add(self, reply: Reply) -> None:
         """Send a reply: at once if it is the last one or large, and otherwise soon."""
         if self.has_ended:
             return
+
         self._replies.append(reply)
         self._size += len(reply.data)
-        self.unfinished -= reply.status != PART
+        if reply.status != PART:
+            self.unfinished -= 1
+
         if self.is_full or not self.unfinished:
             self._wake()
-            if self.is_full and self._site is not None:  # commands cannot wait with their results
+            if self.is_full and self._site is not None:
+                # The results of running commands cannot be held back, so count their memory against the limit.
                 self._site.admission.keep(self, self._size)
         elif self._timer is None:
             self._timer = self._clock.callLater(_FRAME_SECONDS, self._wake)
-        elif len(self._replies) == 1 and self._timer.active():  # it was for an empty frame
+        elif len(self._replies) == 1 and self._timer.active():  # the timer was set for an empty frame
             self._timer.reset(_FRAME_SECONDS)
 
     def keep_alive(self, silent_for: float = 0.0) -> None:
@@ -376,14 +417,16 @@ class _Replies:
             self.response.callback(HttpResponse(200, self._headers, self._end()))
         else:
             stream = self._create_stream()
-            sending = self._sending = Deferred.fromCoroutine(self._send(stream))
+            sending = Deferred.fromCoroutine(self._send(stream))
+            self._sending = sending
             _ = stream.respond(sending).chainDeferred(self.response)
 
     async def _send(self, stream: Stream) -> bytes:
         """Write frames, and return the last one."""
         try:
             while self.unfinished:
-                if self.is_full or (self._timer is not None and not self._timer.active()):
+                has_timer_fired = self._timer is not None and not self._timer.active()
+                if self.is_full or has_timer_fired:
                     await stream.write(self._take_frame())
                 else:
                     self._due = Deferred()
@@ -410,12 +453,14 @@ class _Replies:
             self._timer.cancel()
         if self.is_full and self._site is not None:
             self._site.admission.keep(self, 0)
+
         replies = self._replies
         waiting = self._waiting
         self._replies = []
         self._size = 0
         self._timer = None
         self._waiting = []
+
         if self._keeps_alive:
             self.keep_alive()
         for each in waiting:

@@ -23,9 +23,9 @@ from ....node import Applied, ConsensusNode, ConversionStep, describe
 from ._application import FEW_VALUES, ApplicationCalls, Reserve, has_many_values, need
 
 _MAX_VALUES: Final = 1 << 14
-"""That many are parsed in the event loop."""
+"""The maximum number of values in a call. The JSON is parsed in the event loop."""
 _FEW_BYTES: Final = 256 << 10
-"""A result of this size is converted in the event loop, even if JSON makes six times as much of it."""
+"""A result of up to this size is converted in the event loop. As JSON, it can be six times as large."""
 _STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 _Converted: TypeAlias = tuple[bytes, Callable[[bytes, float], Awaitable[bytes]]]
@@ -48,6 +48,7 @@ class JsonCalls:
         name = b"/".join(request.segments[2:]).decode("utf-8", "replace")
         client = request.principal
         data = b"{%b: %b}" % (json.dumps(name).encode(), request.body or b"{}")
+
         if name in self._queries:
             given = Options(request.head.target, READ_OPTIONS)
             end = self._node.clock.seconds() + (given.timeout or self._timeout)
@@ -59,6 +60,7 @@ class JsonCalls:
             options: dict[str, Any] = {"session": 0, "sequence": 0} | write_options(request.head)
             options["timeout"] = options.get("timeout") or self._timeout
             _, result = await self.propose(client, data, **options)
+
         return HttpResponse.of(b'{"result":%b}\n' % result, "application/json")
 
     async def propose(
@@ -106,30 +108,33 @@ class JsonCalls:
         return LiveResult(digest, await as_json(result, self._timeout))
 
     async def _convert(self, client: Principal, data: bytes, timeout: float, is_query: bool) -> _Converted:
-        """Return a call as other clients would encode it, and the function that converts its result in time."""
-        what, known = ("query", self._queries) if is_query else ("command", self._commands)
-        need(client, Right.READ if is_query else Right.WRITE, "send queries" if is_query else "propose commands")
+        """Convert a call from JSON to the encoding that other clients send.
+
+        :return: the encoded call, and a function that converts its result to JSON within a timeout.
+        """
+        if is_query:
+            need(client, Right.READ, "send queries")
+            what = "query"
+            known = self._queries
+        else:
+            need(client, Right.WRITE, "propose commands")
+            what = "command"
+            known = self._commands
+
         try:
+            # The first count is fast, but includes the contents of strings.
             if _marks_in(data) > _MAX_VALUES and _marks_in(_STRING.sub(b"", data)) > _MAX_VALUES:
                 raise ValueError(f"it has more than {_MAX_VALUES} values; send it with a client in Python")
             [(name, arguments)] = json.loads(data, **EXACT_NUMBERS).items()
         except (AttributeError, ValueError, RecursionError) as error:
             raise ConversionError(what, "JSON", str(error)) from None
-        if name not in known and (is_query or self._types.client_commands is not Any):
-            missing = "" if name in self._commands or name in self._queries else name
-            redirect = self._node.serving.redirection(missing, data.decode(errors="replace"))
-            if redirect and self._has_other_release():
-                raise redirect
-            lists = (("commands", self._commands), ("queries", self._queries))
-            listed = "".join(
-                f"\n{title}:" + "".join(f"\n  {each}" for each in it.values()) for title, it in lists if it
-            )
-            details = {title: list(it.values()) for title, it in lists}
-            raise RequestRefused(
-                "unknown_method", f"{self.name} has no {what} {name[:80]!r} for clients{listed}", details
-            )
+
+        accepts_any_name = not is_query and self._types.client_commands is Any
+        if name not in known and not accepts_any_name:
+            raise self._unknown_method(what, name, data)
         if not isinstance(arguments, dict):
             raise ConversionError(what, name, "the arguments must be an object of JSON, by name")
+
         codec = self._types.client_query_codec if is_query else self._types.client_command_codec
         step = ConversionStep(is_query, name if name in known else "")
 
@@ -139,16 +144,38 @@ class JsonCalls:
             except RecursionError:
                 raise ConversionError(what, name, "it is nested too deeply") from None
             encoded = codec.encode(call)
-            of_result = self._types.result_codec(call, large=True) if is_query else self._types.response_codec(call)
-            return encoded, partial(self._as_json, of_result, step._replace(is_later=True))
+            if is_query:
+                result_codec = self._types.result_codec(call, large=True)
+            else:
+                result_codec = self._types.response_codec(call)
+            return encoded, partial(self._as_json, result_codec, step._replace(is_later=True))
 
         in_thread = self._types.has_validators(name) or _marks_in(data) > FEW_VALUES
         try:
-            return await self._node.serving.convert(convert, len(data), timeout, step) if in_thread else convert()
+            if in_thread:
+                return await self._node.serving.convert(convert, len(data), timeout, step)
+            return convert()
         except ConversionError:
-            # It is only counted: a redirection would hide the caller's mistake during every deploy.
+            # This lets the node count the call that it cannot decode. The client is not redirected, because during
+            # every deploy that would hide the caller's own mistake.
             self._node.serving.redirection(name, data.decode(errors="replace"))
             raise
+
+    def _unknown_method(self, what: str, name: str, data: bytes) -> Exception:
+        """Return the error for a call of an unknown method: a redirection during a deploy, or a list of the methods."""
+        is_of_other_kind = name in self._commands or name in self._queries
+        missing = "" if is_of_other_kind else name
+        redirect = self._node.serving.redirection(missing, data.decode(errors="replace"))
+        if redirect and self._has_other_release():
+            return redirect
+
+        details = {"commands": list(self._commands.values()), "queries": list(self._queries.values())}
+        lines = [f"{self.name} has no {what} {name[:80]!r} for clients"]
+        for title, signatures in details.items():
+            if signatures:
+                lines.append(f"{title}:")
+                lines += [f"  {each}" for each in signatures]
+        return RequestRefused("unknown_method", "\n".join(lines), details)
 
     def _has_other_release(self) -> bool:
         release = self._node.metrics().release
@@ -165,7 +192,9 @@ class JsonCalls:
         has_constructors = isinstance(codec, TypedCodec | ResultCodec) and codec.has_constructors
         in_thread = has_constructors or len(data) > _FEW_BYTES or has_many_values(data)
         try:
-            return await self._node.serving.convert(convert, len(data), timeout, step) if in_thread else convert()
+            if in_thread:
+                return await self._node.serving.convert(convert, len(data), timeout, step)
+            return convert()
         except ConversionError as error:
             if error.type_name != "JSON" and self._has_other_release():
                 raise of_other_release(error, self._node.node_id) from None
@@ -173,4 +202,5 @@ class JsonCalls:
 
 
 def _marks_in(data: bytes) -> int:
+    """Estimate the number of values in JSON, by counting commas and opening brackets."""
     return sum(map(data.count, b",[{"))

@@ -1,6 +1,7 @@
 """The live queries of clients. Each client has a set of waits: short calls change it, and a long poll collects results.
 
-Nothing is sent twice. If a response is lost, the counts of results differ, and the client starts a new set.
+No result is sent twice. Instead, both sides count the results. If a response is lost, their counts differ, and the
+client starts a new set.
 """
 
 from __future__ import annotations
@@ -29,22 +30,22 @@ from ._json_calls import JsonCalls
 
 _MAX_WAITS: Final = 100_000
 _MAX_CLIENT_WAITS: Final = 50_000
-"""A set counts as a wait, too."""
+"""The limit for each client. Each of its sets counts as one wait, too."""
 _WAIT_BYTES: Final = 1024
-"""A query counts as one more wait for so many bytes of its encoding, and of its decoded arguments in memory."""
+"""A large query counts as several waits: its size, encoded plus decoded, divided by this number is added."""
 _MAX_CLIENT_BYTES: Final = 16 << 20
-"""While a client has not collected so many bytes of results, it has to ask again for further ones."""
+"""While a client has more uncollected results than this, further ones are refused, and it has to ask for them again."""
 _REPLY_BYTES: Final = 256 << 10
 _OVERHEAD_BYTES: Final = 128
 _KEPT_SECONDS: Final = 20.0
-"""For so long, a set is kept without a call."""
+"""A set is dropped if there has been no call for it for this long."""
 _RELEASE_HEADER: Final = RELEASE_HEADER.lower().encode()
 
 _EncodeError: TypeAlias = Callable[[Any], tuple[int, bytes]]
 
 
 class _Set:
-    """The waits of one event loop of a client, or the one of a thread."""
+    """The waits of a client: all those of one event loop, or the single wait of a blocking thread."""
 
     def __init__(self, set_id: bytes, request: HttpRequest, drop: Callable[[_Set], None], clock: IReactorTime) -> None:
         self.id = set_id
@@ -52,13 +53,16 @@ class _Set:
         self.client = request.client
         self.waits: dict[int, Deferred[Any]] = {}
         self.ready: deque[WaitReply] = deque()
+        """The results that the client has not collected yet."""
         self.ready_bytes = 0
         self.collected = 0
+        """How many results the client has been sent."""
         self.is_single = False
-        """Whether it is that of a thread, and ends with its wait."""
+        """Whether it has the single wait of a blocking thread, and so ends with that wait."""
         self.needs_leading = True
         """Whether its latest call has asked for the leading release."""
         self.has_call = False
+        """Whether a call for this set is in progress."""
         self.is_open = True
         """False once it is dropped. A later set may have the same id."""
         self.poll: Deferred[None] | None = None
@@ -76,7 +80,7 @@ class _Set:
 
 
 class LiveQueryCalls:
-    """Serves the calls that wait. Each has begun with a read index."""
+    """Serves the calls for live queries. Each call has already waited for a read index."""
 
     def __init__(self, node: ConsensusNode, clock: IReactorTime, admission: Admission) -> None:
         self._node = node
@@ -96,36 +100,53 @@ class LiveQueryCalls:
             raise RequestRefused("invalid_calls", "this application has no live queries")
         need(request.principal, Right.READ, "send queries")
         try:
-            given, collected, added, cancelled = decode_changes(data)
+            given_id, collected, added, cancelled = decode_changes(data)
         except ValueError as error:
             raise RequestRefused("invalid_calls", f"the data is not a change of live queries: {error}") from None
         needs_leading = self._check_release(request.head.header(_RELEASE_HEADER))
-        own = self._sets.get(given)
-        if not given:
-            set_id = sha256(data).digest()[:16] if added and added[0].number >= RANDOM_NUMBERS else token_bytes(16)
-            if set_id in self._sets:  # a balancer has led the client back to this member
+
+        own = self._sets.get(given_id)
+        if not given_id:
+            if added and added[0].number >= RANDOM_NUMBERS:
+                set_id = sha256(data).digest()[:16]  # so that a repetition of this call finds the same set
+            else:
+                set_id = token_bytes(16)
+
+            if set_id in self._sets:  # a load balancer has led the client back to this member
                 own = self._sets[set_id]
                 added = []
             else:
                 own = self._create(set_id, request)
         if own is None or own.principal.name != request.principal.name:
-            return encode_results(b"", [])
+            return encode_results(b"", [])  # an empty id tells the client that its set is unknown
+
+        is_poll = collected is not None
         own.expiry.reset(_KEPT_SECONDS)
-        own.is_single |= not given and collected is not None
+        if is_poll and not given_id:
+            own.is_single = True
         own.has_call = True
         own.needs_leading = needs_leading
-        is_kept = collected is None  # a poll that fails may have lost its client
+
+        is_kept = not is_poll  # if a poll fails, its client may be gone
         try:
-            for number in filter(own.waits.__contains__, cancelled):
-                own.waits[number].cancel()
+            for number in cancelled:
+                if number in own.waits:
+                    own.waits[number].cancel()
+
             for wait in added:
                 if self._admission.budget.over:
                     await self._admission.budget.wait(request.principal.name)
                 if own.is_open and wait.number not in own.waits:
                     self._add(own, handler, request.principal, wait, encode_error)
-            replies = await self._collect(own, seconds) if collected == own.collected else None
-            if replies is not None:  # only the last poll before a thread's timeout is short
-                is_kept = not own.is_single or (not replies and seconds >= WAIT_SECONDS)
+
+            replies = None
+            if collected == own.collected:
+                replies = await self._collect(own, seconds)
+                # A blocking thread polls again if it has no result, unless the poll was short: only the last poll
+                # before its timeout is.
+                will_poll_again = not replies and seconds >= WAIT_SECONDS
+                is_kept = not own.is_single or will_poll_again
+
             is_known = own.is_open and (is_kept or replies is not None)
             return encode_results(own.id if is_known else b"", replies or [])
         finally:
@@ -157,7 +178,7 @@ class LiveQueryCalls:
         return own
 
     def _take(self, client: str, count: int) -> None:
-        """Count waits, or with a negative number their end."""
+        """Add ``count`` to the waits of a client, or raise ``Overloaded``. A negative count releases waits."""
         if count > 0 and self._waits[client] + count > _MAX_CLIENT_WAITS:
             raise Overloaded(f"live queries of the client {client}", _MAX_CLIENT_WAITS)
         if count > 0 and self._total + count > _MAX_WAITS:
@@ -184,6 +205,7 @@ class LiveQueryCalls:
         except Overloaded as error:
             self._put(own, WaitReply(wait.number, *encode(error), b""))
             return
+
         start = partial(handler.next_result, client, wait.query, wait.known, reserve, own.needs_leading)
         waiting: Deferred[Any] = maybeDeferred(start)
         own.waits[wait.number] = waiting
@@ -201,14 +223,18 @@ class LiveQueryCalls:
         else:
             self._put(own, WaitReply(number, RESULT, outcome.data, outcome.digest))
             return
-        if isinstance(error, MemberUnfit | NodeStopped) or (isinstance(error, NotLeader) and own.needs_leading):
+
+        is_misplaced = isinstance(error, NotLeader) and own.needs_leading
+        if is_misplaced or isinstance(error, MemberUnfit | NodeStopped):
             self._drop(own)  # all its waits have to go to another member
         elif not isinstance(error, CancelledError):
             self._put(own, WaitReply(number, *encode(error), b""))
 
     def _put(self, own: _Set, reply: WaitReply) -> None:
-        if own.is_single and not own.has_call and self._bytes[own.client] + len(reply.data) > _MAX_CLIENT_BYTES // 2:
-            self._drop(own)  # behind a balancer, the client probably gets this result from another member
+        """Keep a result until the client collects it."""
+        is_unattended = own.is_single and not own.has_call
+        if is_unattended and self._bytes[own.client] + len(reply.data) > _MAX_CLIENT_BYTES // 2:
+            self._drop(own)  # behind a load balancer, the client probably gets this result from another member
         elif own.is_open:
             own.ready.append(reply)
             self._count_bytes(own, len(reply.data) + _OVERHEAD_BYTES)
@@ -224,17 +250,23 @@ class LiveQueryCalls:
         own.wake()  # the client has given up an earlier poll
         if not own.ready and own.is_open:
             with self._admission.slot(RequestKind.WATCH, own.client):
-                poll = own.poll = Deferred()
+                poll: Deferred[None] = Deferred()
+                own.poll = poll
                 try:
-                    await poll.addTimeout(seconds, self._clock, _not_yet)
+                    await poll.addTimeout(seconds, self._clock, _ignore_timeout)
                 finally:
                     if own.poll is poll:
                         own.poll = None
-        replies = list[WaitReply]()
+
+        replies: list[WaitReply] = []
         size = 0
-        while own.ready and (not replies or size + len(own.ready[0].data) < _REPLY_BYTES):
-            replies.append(own.ready.popleft())
-            size += len(replies[-1].data) + _OVERHEAD_BYTES
+        while own.ready:
+            if replies and size + len(own.ready[0].data) >= _REPLY_BYTES:
+                break
+            reply = own.ready.popleft()
+            replies.append(reply)
+            size += len(reply.data) + _OVERHEAD_BYTES
+
         own.collected += len(replies)
         self._count_bytes(own, -size)
         return replies
@@ -262,5 +294,7 @@ def _add_to(counts: Counter[str], client: str, change: int) -> None:
         del counts[client]
 
 
-def _not_yet(result: Any, _seconds: float) -> Any:
-    return None if isinstance(result, Failure) and result.check(CancelledError) else result
+def _ignore_timeout(result: Any, _seconds: float) -> Any:
+    if isinstance(result, Failure) and result.check(CancelledError):
+        return None
+    return result

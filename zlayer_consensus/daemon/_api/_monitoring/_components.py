@@ -30,7 +30,7 @@ class Components:
     :param syncs: the durations of syncs, by ``log`` and ``snapshots``.
     :param traffic: the bytes to and from each peer.
     :param backups: takes backups on a schedule.
-    :param may_start_empty: whether the node is configured to bootstrap a cluster unasked, beyond loopback.
+    :param may_start_empty: whether the node would bootstrap a cluster without being told to; see ``NodeConfig``.
     :param reports: what the application adds to the status and the metrics.
     :param history: the samples for the plots of the web page, oldest first.
     """

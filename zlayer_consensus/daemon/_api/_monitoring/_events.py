@@ -45,7 +45,7 @@ class EventsApi:
 
     :param node: the :class:`~zlayer_consensus.node.ConsensusNode`.
     :param clock: an ``IReactorTime``.
-    :param components: has this node's history and application's fields. Members do not report theirs.
+    :param components: provides this node's history and the application's status fields. Other members send neither.
     :param slots: maximum number of concurrent watchers.
     """
 
@@ -93,12 +93,14 @@ class EventsApi:
         Options(request.uri, ())
         if len(self._watchers) >= self._slots:
             raise Overloaded("watchers", self._slots)
+
         self._allow_origin(request)
         request.setHeader(b"content-type", b"text/event-stream")
         request.setHeader(b"cache-control", b"no-store")
         request.setHeader(b"x-accel-buffering", b"no")  # nginx would buffer the stream
         if request.method == b"HEAD":
             return b""
+
         watcher = _Watcher(request, self._clock)
         self._watchers.append(watcher)
         try:
@@ -136,9 +138,11 @@ class EventsApi:
         self._timer = self._clock.callLater(_INTERVAL, self._poll)
         if self._waiting:
             self._broadcast()
+
         self._members = {each: self._members.get(each) or _MemberState() for each in self._member_ids()}
         asked = self._members.keys() - self._waiting
         self._waiting = set(self._members)  # without those that were removed meanwhile
+
         for node_id in asked:
             known = self._members[node_id]
             waiting = self._node.serving.ask_status(node_id, known.since_ms)
@@ -147,19 +151,23 @@ class EventsApi:
     def _replied(self, reply: _Reply | Failure, node_id: int, known: _MemberState) -> None:
         if self._members.get(node_id) is not known:
             return  # it was removed, or nobody watches any more
+
         known.note(reply, self._clock)
         if not isinstance(reply, Failure):
-            for event in reply[1]:
+            _, events = reply
+            for event in events:
                 known.since_ms = event.at_ms
                 self._count += 1
                 self._events.append({"node": node_id, **event._asdict()})
+
         self._waiting.discard(node_id)
         if not self._waiting:
             self._broadcast()
 
     def _broadcast(self) -> None:
-        kinds = {watcher.may_read for watcher in self._watchers}
-        states = {may_read: _message("state", self._state(self._members, may_read)) for may_read in kinds}
+        """Send the state to each watcher that is reading, and the events that it has not got yet."""
+        audiences = {watcher.may_read for watcher in self._watchers}
+        states = {may_read: _message("state", self._state(self._members, may_read)) for may_read in audiences}
         for watcher in list(self._watchers):
             missed = min(self._count - watcher.events, len(self._events))
             if watcher.paused:
@@ -172,15 +180,16 @@ class EventsApi:
 
     def _state(self, members: Mapping[int, _MemberState], may_read: bool) -> Any:
         """Return a :class:`ClusterStatus` as plain values."""
-        node, now = self._node, self._clock.seconds()
+        node = self._node
+        now = self._clock.seconds()
+        membership = node.serving.membership
+        voter_sets = [ids for ids in (membership.outgoing, membership.voters) if ids]
         state = ClusterStatus(
             cluster=node.cluster_name,
             cluster_id=node.cluster_id.hex(),
             node=node.node_id,
             seconds=round(now, 3),
-            quorums=tuple(
-                tuple(sorted(ids)) for ids in (node.serving.membership.outgoing, node.serving.membership.voters) if ids
-            ),
+            quorums=tuple(tuple(sorted(ids)) for ids in voter_sets),
             members=tuple(self._member(node_id, known, now, may_read) for node_id, known in members.items()),
             application_status=application_status(self._components, node.metrics(), NOBODY),
         )
@@ -188,13 +197,16 @@ class EventsApi:
 
     def _member(self, node_id: int, known: _MemberState, now: float, may_read: bool) -> MemberReport:
         member = self._node.serving.membership.members.get(node_id)
+        status = known.status
+        if status is not None and not may_read:
+            status = without_texts(status)
         return MemberReport(
             node_id=node_id,
             name=member.name if member else f"node-{node_id}",
             votes=node_id in self._node.voter_ids,
             peer_address=member.peer_address if member else "",
             client_address=member.client_address if member else "",
-            status=known.status if may_read or known.status is None else without_texts(known.status),
+            status=status,
             age=None if known.status is None else round(now - known.at, 3),
             silence=known.silence or None,
             data_lost=known.data_lost,
@@ -217,7 +229,9 @@ class _MemberState:
         if isinstance(reply, Failure):
             self.silence = reply.getErrorMessage()
         else:
-            self.at, self.status, self.silence = clock.seconds(), reply[0], ""
+            self.at = clock.seconds()
+            self.status = reply[0]
+            self.silence = ""
 
 
 class _Watcher(Outflow):
@@ -229,7 +243,7 @@ class _Watcher(Outflow):
         self.gone: Deferred[None] = Deferred()
         """Cancelled when the client disconnects."""
         self.events = 0
-        """The total number of events when it was last sent any."""
+        """The value of ``EventsApi._count`` when this watcher was last sent events."""
         self._skipped = 0
 
     def send(self, data: bytes) -> None:

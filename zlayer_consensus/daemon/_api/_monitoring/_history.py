@@ -31,7 +31,11 @@ def record_history(node: ConsensusNode, clock: Any) -> deque[dict[str, Any]]:
             _ = node.serving.ask_status(leader_id, NO_EVENTS).addCallbacks(add, lambda _: add(None))
 
     def add(reply: tuple[Status, tuple[Event, ...]] | None) -> None:
-        measured = _measurements(reply[0]) if reply is not None and reply[0].role == "leader" else {}
+        measured = {}
+        if reply is not None:
+            status, _ = reply
+            if status.role == "leader":
+                measured = _measurements(status)
         samples.append({"seconds": round(clock.seconds(), 3), **measured})
 
     node.repeat("sampling the leader's status", sample, _INTERVAL)
@@ -39,9 +43,9 @@ def record_history(node: ConsensusNode, clock: Any) -> deque[dict[str, Any]]:
 
 
 def _measurements(leader: Status) -> dict[str, Any]:
-    # A new leader does not know the lag of a member that has not responded to it.
-    lags = [
-        (node_id, peer.lag if peer.match_index or peer.state == "snapshot" else None)
-        for node_id, peer in leader.replication.items()
-    ]
+    lags = []
+    for node_id, peer in leader.replication.items():
+        # A new leader does not know the lag of a member that has not responded to it.
+        is_known = peer.match_index or peer.state == "snapshot"
+        lags.append((node_id, peer.lag if is_known else None))
     return {"term": leader.term, "commit_index": leader.commit_index, "writes": leader.writes.counts, "lags": lags}

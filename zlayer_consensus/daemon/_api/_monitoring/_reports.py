@@ -34,25 +34,28 @@ class Reports:
         """Return the application's fields as a client may see them."""
 
         def plain(field: Callable[[Any, Principal], object], state: Any) -> list[Any]:
-            return [msgspec.json.decode(to_json(field(state, principal)))]  # as strictly as a client does
+            # Decoding the field again checks it as strictly as a client does.
+            return [msgspec.json.decode(to_json(field(state, principal)))]
 
-        return {
-            name: value
-            for name, field in self.fields.items()
-            for value in self._call(f"reporting the status field {name}", status, partial(plain, field))
-        }
+        values = {}
+        for name, field in self.fields.items():
+            results = self._call(f"reporting the status field {name}", status, partial(plain, field))
+            if results:
+                values[name] = results[0]
+        return values
 
     def metrics(self, status: Status, taken: set[str]) -> Iterator[Metric]:
         """Yield the application's metrics.
 
-        :param taken: the names of the other metrics. With one name twice, Prometheus would get neither right.
+        :param taken: the names of the other metrics. If a name appeared twice, Prometheus would get both wrong.
         """
 
         def collect(collector: Callable[[Any], Iterable[Metric]], state: Any) -> Iterator[Metric]:
             for metric in collector(state):
                 if metric.name in taken:
                     raise ValueError(f"there is a metric {metric.name} already")
-                for sample in metric.samples:  # these would fail the formatting of all metrics
+                # Try the conversions that formatting will do. An error there would fail all metrics, not only this one.
+                for sample in metric.samples:
                     float(sample.value)
                     "".join([metric.documentation, *sample.labels.values()]).encode()
                 taken.add(metric.name)
@@ -68,7 +71,8 @@ class Reports:
 
         def find(check: Callable[[Any, Status], Iterable[DetectedProblem]], state: Any) -> Iterator[DetectedProblem]:
             for found in check(state, status):
-                msgspec.json.decode(msgspec.json.encode(found.problem()), type=Problem)  # so that only this one fails
+                # Check the types now. Later, a problem that cannot be encoded would fail the whole status.
+                msgspec.json.decode(msgspec.json.encode(found.problem()), type=Problem)
                 yield found
 
         for number, check in enumerate(self.checks, 1):
@@ -80,12 +84,16 @@ class Reports:
         if not status.incarnation or status.replacing or status.stopped:
             return []
         # Until a class has recovered, its indexes may be incomplete, and a lookup would block the event loop.
-        if (release := status.release) is not None and not (release.may_read and status.recovered):
+        release = status.release
+        if release is not None and not (release.may_read and status.recovered):
             return []
+
         found: list[_T] = []
 
         def read(state: Any) -> None:
-            found[:] = function(state)  # a result would be copied, and the log level of a problem cannot be
+            # The items are not returned, because read_now may copy its result, and a problem's log level cannot be
+            # copied.
+            found[:] = function(state)
 
         try:
             self._node.serving.read_now(read)

@@ -62,59 +62,85 @@ def full_status(node: ConsensusNode, components: Components, clients: Clients, c
     """Return the status of a node with that of its components, as far as the caller may see it."""
     status = node.metrics()
     stats = components.collector_stats
+    collector = None
+    if stats is not None:
+        collector = CollectorStatus(stats.full, stats.longest_full, stats.longest_young)
+
     site = components.site
+    connections = None
+    if site is not None:
+        connections = ClientsStatus(site.connections, site.limits.connections, site.admission.refused)
+
+    backup = None
+    if components.backups is not None:
+        backup = components.backups.last or BackupStatus("", 0)
+
     tls = components.certificates.get("client")
+    requires_certificate = tls is not None and tls.authority
     return replace(
         status if caller.may(Right.READ) else without_texts(status),
         time_ms=int(time.time() * 1000),
         application_status=application_status(components, status, caller),
-        collector=stats and CollectorStatus(stats.full, stats.longest_full, stats.longest_young),
-        clients=site and ClientsStatus(site.connections, site.limits.connections, site.admission.refused),
-        open=not clients and not (tls is not None and tls.authority),
+        collector=collector,
+        clients=connections,
+        open=not clients and not requires_certificate,
         rights=clients.rights() if caller.may(Right.ADMINISTER) else None,
         certificates={
             name: CertificateStatus(int(each.expires.timestamp() * 1000), each.revoked)
             for name, each in components.certificates.items()
         },
-        backup=components.backups and (components.backups.last or BackupStatus("", 0)),
+        backup=backup,
     )
 
 
 def without_texts(status: Status) -> Status:
     """Return a status without the texts of exceptions and SQL statements, which may contain data."""
     release = status.release
+    if release is not None:
+        release = replace(release, failure_text="")
+        if release.unfit:
+            release = replace(release, unfit=HIDDEN)
     return replace(
         status,
         methods={name: replace(each, text="") for name, each in status.methods.items()},
         tasks={name: replace(each, text="") for name, each in status.tasks.items()},
-        release=release and replace(release, unfit=release.unfit and HIDDEN, failure_text=""),
+        release=release,
         problems=tuple(replace(each, text=without_details(each.kind, each.text)) for each in status.problems),
     )
 
 
 def application_status(components: Components, status: Status, caller: Principal) -> dict[str, Any]:
     """Return the fields that the application adds to the status."""
-    return {} if components.reports is None else components.reports.status(status, caller)
+    if components.reports is None:
+        return {}
+    return components.reports.status(status, caller)
 
 
 def find_problems(components: Components, status: Status) -> Iterator[DetectedProblem]:
-    """Yield the problems of the components. This is a check for the node's registry."""
+    """Yield the problems of the components. The daemon passes this function to ``add_check``."""
     if components.reports is not None:
         yield from components.reports.problems(status)
     if components.may_start_empty:
         yield DetectedProblem(
             MAY_START_EMPTY, "would bootstrap a new, empty cluster if the listed members lost their data"
         )
+
     for listener, tls in components.certificates.items():
-        if warning := tls.warning:
+        warning = tls.warning
+        if warning:
             kind = CERTIFICATE_EXPIRES if tls.valid else CERTIFICATE_INVALID
             text = f"has a certificate to replace in [tls.{listener}]. {warning}"
             yield DetectedProblem(kind, text, listener, kind.remedy.format(name=status.name))
+
     site = components.site
-    errors = components.errors
-    shortage = site and site.admission.shortage(_OVERLOAD_SECONDS)
-    if refusal := shortage or (errors and errors.overload(_OVERLOAD_SECONDS)):
+    refusal = None
+    if site is not None:
+        refusal = site.admission.shortage(_OVERLOAD_SECONDS)
+    if not refusal and components.errors is not None:
+        refusal = components.errors.overload(_OVERLOAD_SECONDS)
+    if refusal:
         yield DetectedProblem(OVERLOADED, f"has refused a request within the last minute: {refusal}")
+
     if site is not None and site.connections > _NEARLY * site.limits.connections:
         yield DetectedProblem(
             MANY_CONNECTIONS, f"has {site.connections} of {site.limits.connections} possible client connections"

@@ -2,5 +2,5 @@
 
 - ``_router``, ``_routes``, ``_route_types``: finding a route, and declaring one.
 - ``_access``, ``_browsers``: authentication and rights, and the refusal of cross-site requests.
-- ``_errors``, ``_streams``: responses for errors, and those without an end.
+- ``_errors``, ``_streams``: error responses, and streamed responses.
 """

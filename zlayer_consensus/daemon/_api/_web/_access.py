@@ -49,7 +49,7 @@ class Gate:
         self.plain_token_paths: set[bytes] = set()
         """The first segments of the paths at which a token need not follow the word ``Bearer``."""
         self._open: dict[Any, tuple[HttpRequest, Callable[[], object]]] = {}
-        """The unfinished requests and calls that are followed, with their clients and what aborts them."""
+        """The unfinished requests and calls to abort if their token is revoked, each with the function for that."""
         self.revocations = 0
         """Counts token revocations. An earlier admission stays valid as long as this is unchanged."""
         clients.subscribe(self._abort_revoked)
@@ -64,12 +64,15 @@ class Gate:
             self._browsers.check(head, policy.for_members_pages)
             # Check this before the token: with another cluster's token, a 401 would stop the client from trying other
             # addresses.
-            if (wanted := head.header(b"x-zlayer-cluster")) is not None:
+            wanted = head.header(b"x-zlayer-cluster")
+            if wanted is not None:
                 self._check_cluster(wanted, policy)
         except ApiError as error:
             raise refused(error) from None
+
         if policy.public:
             return HttpRequest(head, NOBODY, refused)
+
         client = self.identify(head)
         if client is None:
             message = (
@@ -77,8 +80,10 @@ class Gate:
             )
             headers = {b"www-authenticate": b'Bearer realm="zconsensus"'}
             raise refused(ApiError(401, "unauthorized", message, headers))
+
         admitted = HttpRequest(head, client, refused)
-        if (right := policy.missing_right(client)) is not None:
+        right = policy.missing_right(client)
+        if right is not None:
             raise admitted.forbid(client.forbidden(right))
         return admitted
 
@@ -95,7 +100,7 @@ class Gate:
         return partial(self._open.pop, call, None)
 
     def follow_response(self, admitted: HttpRequest, response: Deferred[Response]) -> Deferred[Response]:
-        """Abort the connection of a direct route if its token is revoked before the route's result is there."""
+        """Abort the connection of a direct route if the client's token is revoked before the route has its result."""
         if not self._clients or admitted.principal is NOBODY:
             return response
         abort = admitted.head.transport.abortConnection
@@ -106,7 +111,7 @@ class Gate:
             if not admitted.is_revoked or isinstance(result, Resource):  # a stream checks that by itself
                 return result
             abort()
-            return Deferred()  # the connection cancels it when it has closed
+            return Deferred()  # never fires, so nothing is sent; the connection cancels it when it has closed
 
         return response.addBoth(finish)
 
@@ -136,12 +141,15 @@ class Gate:
         owners: dict[bytes, Principal | None] = {}  # thousands of requests may have the same token
         revoked: dict[Any, str] = {}
         for request, (admitted, _) in self._open.items():
-            if authorization := admitted.head.header(b"authorization"):
-                if authorization not in owners:
-                    owners[authorization] = self.identify(admitted.head)
-                if owners[authorization] is not admitted.principal:
-                    admitted.is_revoked = True
-                    revoked[request] = admitted.principal.name
+            authorization = admitted.head.header(b"authorization")
+            if not authorization:
+                continue
+            if authorization not in owners:
+                owners[authorization] = self.identify(admitted.head)
+            if owners[authorization] is not admitted.principal:
+                admitted.is_revoked = True
+                revoked[request] = admitted.principal.name
+
         for name, count in Counter(revoked.values()).items():
             text = "Aborting {count} open requests of client {name}, whose token is revoked"
             self._log.warn(text, count=count, name=name)
@@ -155,13 +163,15 @@ class Gate:
     def identify(self, head: Head) -> Principal | None:
         """Return the client of a request, or None if it is unknown."""
         authorization = head.header(b"authorization")
-        if authorization is not None and b" " not in authorization and self.plain_token_paths & set(head.segments[:1]):
-            authorization = b"Bearer " + authorization
+        if authorization is not None and b" " not in authorization:
+            if head.segments and head.segments[0] in self.plain_token_paths:
+                authorization = b"Bearer " + authorization
         return self._clients.identify(authorization, lambda: _certified(head.transport))
 
     def may_read(self, head: Head) -> bool:
         """Return whether the client of an admitted request may read the whole state."""
-        return (self.identify(head) or NOBODY).may(Right.READ)
+        client = self.identify(head) or NOBODY
+        return client.may(Right.READ)
 
     def _check_cluster(self, wanted: bytes, policy: Policy) -> None:
         """Refuse a request for another cluster, without telling an unauthenticated client the id of this one."""
@@ -180,8 +190,8 @@ class Gate:
         # Do not log the path, which may contain a key, or the query, which may contain anything.
         text = "Refused a request from {client} with {status}: {reason}"
         # The web page asks without a token at first, to find out whether it needs one.
-        asks = error.status == 401 and policy.for_members_pages and not head.header(b"authorization")
-        level = LogLevel.info if asks else LogLevel.warn
+        is_page_probing = error.status == 401 and policy.for_members_pages and not head.header(b"authorization")
+        level = LogLevel.info if is_page_probing else LogLevel.warn
         self._refusals.log(text, level, client=head.caller, status=error.status, reason=error.message)
         return error
 
@@ -194,7 +204,9 @@ def principal_of(request: Any) -> Principal:
 
 def _certified(transport: Any) -> str:
     """Return the common name in the certificate that the listener has verified, or an empty string."""
-    certificate = getattr(transport, "getPeerCertificate", lambda: None)()
+    if not hasattr(transport, "getPeerCertificate"):
+        return ""
+    certificate = transport.getPeerCertificate()
     if certificate is None:
         return ""
     names = certificate.to_cryptography().subject.get_attributes_for_oid(NameOID.COMMON_NAME)

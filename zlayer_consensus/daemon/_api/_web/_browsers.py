@@ -44,25 +44,32 @@ class BrowserRules:
             # site.
             message = f"this node is not known as {name[:80]}; use its address, or add the name to listen.allowed_hosts"
             raise ApiError(421, "unknown_host", message)
+
         origin = header(b"origin")
         if for_members_pages and origin is not None and self._is_member(origin):
             return  # the page of a stopped member fails over to this node
         if origin is not None and origin.partition(b"://")[2].lower() != host.lower():
             raise _foreign()
+
         # Image requests have no Origin, but current browsers send Sec-Fetch-Site. Links to this node are allowed.
         site = header(b"sec-fetch-site")
         if site not in (None, b"same-origin", b"none") and header(b"sec-fetch-dest") != b"document":
             raise _foreign()
+
         # Old browsers send forms without an Origin, but no form has this type. PUT and DELETE need no such rule:
         # no form sends them, and for a script the browser asks with OPTIONS first (CORS), which nothing here permits.
         if head.method != b"POST":
             return
+
         # Clients of other systems send any content type, so outside /v1 the rule applies only to those that call
         # themselves browsers. The application's pages may have forms.
-        first = head.segments[0]
-        is_browser = (header(b"user-agent") or b"").startswith(b"Mozilla/")
-        if first != b"v1" and (first == b"app" or not is_browser):
+        prefix = head.segments[0]
+        user_agent = header(b"user-agent") or b""
+        if prefix == b"app":
             return
+        if prefix != b"v1" and not user_agent.startswith(b"Mozilla/"):
+            return
+
         wanted = CONTENT_TYPE if head.segments == (b"v1", b"calls") else "application/json"
         if _media_type(header(b"content-type")) != wanted.encode():
             message = f"a POST request needs the header Content-Type: {wanted}, even without a body"

@@ -23,8 +23,10 @@ _log = Logger()
 _SITE_CODES: Final = {408: "request_timeout", 413: "body_too_large", 431: "header_too_large", 503: "overloaded"}
 """Error codes for the site's refusals, by status. All other statuses have the code ``invalid_http``."""
 HIDDEN: Final = "only a client that may read sees the reason"
-_MAX_REFUSAL_BYTES, _SHOWN = 4 << 20, 200
-"""A refusal becomes JSON in the event loop. Of a larger one, only so many characters are sent."""
+_MAX_REFUSAL_BYTES = 4 << 20
+"""The limit for an application's refusal as JSON, because it is converted in the event loop."""
+_SHOWN = 200
+"""How many characters of the code and the message are sent if a refusal exceeds that limit."""
 
 
 class ErrorResponses:
@@ -41,16 +43,19 @@ class ErrorResponses:
         self.statuses: dict[str, int] = {"forbidden": 403}
         """The HTTP statuses of the application's refusals, by reason. Others get 409."""
         self.renderers: dict[bytes, Callable[[ApiError, Head], HttpResponse | None]] = {}
-        """For the protocols of other systems, by the first segment of the path. They return None for our own form."""
+        """Format the errors of other systems' protocols, by the first segment of the path. If one returns None, the
+        error gets our own format."""
         self.may_read: Callable[[Head], bool] = lambda _head: False
         """Whether the client of a request may read the state, and so the text of an exception in the application."""
         self._overload = (float("-inf"), "")
         """The time and the description of the latest request that was refused as ``overloaded``."""
 
     def overload(self, seconds: float) -> str:
-        """Describe the latest request that a shared limit has refused within so many seconds; empty if none."""
+        """Describe the latest request that a shared limit has refused in the last ``seconds``; empty if none."""
         refused_at, text = self._overload
-        return text if self._node is not None and self._node.clock.seconds() - refused_at < seconds else ""
+        if self._node is not None and self._node.clock.seconds() - refused_at < seconds:
+            return text
+        return ""
 
     def reply(self, request: IRequest, error: BaseException | None) -> bytes:
         """Set up the response for an error, and return its body."""
@@ -63,8 +68,10 @@ class ErrorResponses:
             response, and is logged if the error is a bug.
         """
         described = self.describe(error, head)
-        if head is not None and head.segments and (render := self.renderers.get(head.segments[0])):
-            return render(described, head) or _native(described)
+        if head is not None and head.segments:
+            render = self.renderers.get(head.segments[0])
+            if render is not None:
+                return render(described, head) or _native(described)
         return _native(described)
 
     def describe(self, error: BaseException | None, head: Head | None) -> ApiError:
@@ -83,11 +90,17 @@ class ErrorResponses:
             error = errors.SnapshotFailed(error.index, HIDDEN)
         elif isinstance(error, errors.MemberUnfit) and not (head and self.may_read(head)):
             error = errors.MemberUnfit(error.node_id, HIDDEN)
+
         self.counts[error.code] += 1
         if error.code == "overloaded" and self._node is not None:
             reason = error.message if isinstance(error, ApiError) else str(error)
-            self._overload = self._node.clock.seconds(), reason if head is None else f"{reason} (from {head.caller})"
-        return error if isinstance(error, ApiError) else _api_error(error, self._node, self.statuses)
+            if head is not None:
+                reason = f"{reason} (from {head.caller})"
+            self._overload = (self._node.clock.seconds(), reason)
+
+        if isinstance(error, ApiError):
+            return error
+        return _api_error(error, self._node, self.statuses)
 
     def resource(self, error: Exception, head: Head | None = None) -> Resource:
         """Return a resource that responds to every request with one error; see :class:`DirectResource`."""
@@ -146,7 +159,7 @@ def _api_error(error: errors.ConsensusError, node: ConsensusNode | None, statuse
 
 
 def _with_attributes(error: ApiError, attributes: Mapping[str, Any]) -> ApiError:
-    """Add attributes whose names may be any, such as ``status``."""
+    """Add attributes to an error. As keyword arguments, they could clash with its parameters, such as ``status``."""
     error.attributes.update(attributes)
     return error
 
@@ -165,6 +178,7 @@ def _not_leader(node: ConsensusNode | None, error: errors.NotLeader) -> ApiError
 
 
 def _native(error: ApiError) -> HttpResponse:
+    """Return the response for an error in our own format."""
     value = {"code": error.code, "message": error.message, "attributes": error.attributes}
     if error.kind and has_long_json(value, _MAX_REFUSAL_BYTES):
         message = f"{error.message[:_SHOWN]} (the rest of this refusal is too large for JSON)"

@@ -46,7 +46,7 @@ class Router:
         self._outside_klein: dict[tuple[bytes, ...], dict[str, Endpoint]] = {}
         """By the segments of the path, and by the method."""
         self._rest_depth = 0
-        """The most segments that come before ``...`` in a route."""
+        """The largest number of segments before the ``...`` of any route."""
 
     def add(self, api: object) -> None:
         """Serve the routes that an object's methods declare."""
@@ -67,18 +67,26 @@ class Router:
 
         :param methods: the HTTP methods, or ``*`` for all that have no route of their own.
         """
-        for each in (path,) if path == "/" else (path, f"{path}/..."):
+        paths = [path]
+        if path != "/":
+            paths.append(f"{path}/...")
+        for each in paths:
             self._add_outside_klein(methods.split(), each, Endpoint(policy, resource=lambda _request: resource))
 
     def _add_outside_klein(self, methods: list[str], path: str, endpoint: Endpoint) -> None:
         segments = tuple(path.encode().split(b"/")[1:])
         if segments[-1] == _REST:
             self._rest_depth = max(self._rest_depth, len(segments) - 1)
-        self._outside_klein.setdefault(segments, {}).update(dict.fromkeys(methods, endpoint))
+        by_method = self._outside_klein.setdefault(segments, {})
+        for method in methods:
+            by_method[method] = endpoint
 
     def find(self, head: Head) -> Endpoint:
         """Return the endpoint of a request. For an unknown path or method, it responds with 404 or 405."""
-        segments, method = head.segments, head.method.decode()
+        segments = head.segments
+        method = head.method.decode()
+
+        # Look for the exact path, and then for the longest prefix that has a route with "...".
         found = self._outside_klein.get(segments)
         depth = min(len(segments) - 1, self._rest_depth)
         while found is None and depth:
@@ -86,6 +94,7 @@ class Router:
             depth -= 1
         if found is not None:
             return found.get(method) or found.get(_OTHERS) or _refusal(_not_allowed(found))
+
         # Klein rejoins the segments, so refuse any that would change meaning when joined.
         if not all(segments) or any(b"/" in segment for segment in segments):
             return _refusal(self._not_found())

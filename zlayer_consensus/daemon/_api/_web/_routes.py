@@ -34,5 +34,6 @@ def route(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
 def routes_of(api: type) -> Iterator[tuple[str, Declaration]]:
     """Yield the routes that a class declares, each with the name of its method."""
     for name, method in vars(api).items():
-        if declaration := getattr(method, "route", None):
+        declaration = getattr(method, "route", None)
+        if declaration:
             yield name, declaration
