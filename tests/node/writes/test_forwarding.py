@@ -132,6 +132,15 @@ class ForwardingTests(NodeTestCase):
             index, _ = cluster.result(node.propose_with_index(["set", "x", number], retry=False))
             self.assertEqual(node.metrics().last.index, index)
 
+    def test_any_true_value_of_frees_space_is_forwarded_as_a_boolean(self) -> None:
+        """The leader would refuse a request with another value, and so fail the other commands in the batch, too."""
+        true_value: Any = 1
+        waiting = [
+            self.follower.propose(["set", "x", 1], frees_space=true_value, retry=False),
+            self.follower.propose(["set", "y", 2], retry=False),
+        ]
+        self.assertEqual(outcomes(self.cluster, waiting), [None, None])
+
     @pytest.mark.slow
     def test_thousands_of_forwarded_proposals_are_applied_in_order(self) -> None:
         """The follower sends proposals in large batches, with one batch in flight at a time (H-88, A-28)."""
