@@ -133,11 +133,6 @@ class Connection:
         except ConnectionError:
             return False
         return False
-        try:
-            self._socket.recv(1)
-        except (BlockingIOError, ConnectionError) as error:
-            return isinstance(error, BlockingIOError)
-        return False
 
     def write(self, data: bytes) -> None:
         """Add data to :attr:`unsent`, and whatever TLS has to send."""
