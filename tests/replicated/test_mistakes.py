@@ -208,3 +208,13 @@ def test_base_may_require_a_command_of_an_earlier_one() -> None:
     zc.Application(dataclass(type("App", (provides, requires), {})))
     with pytest.raises(TypeError, match="inherits _expire"):  # the empty body would run
         type("App", (requires, provides), {})
+
+
+def test_container_without_an_annotation_is_refused_in_the_class_of_an_item() -> None:
+    job = make_dataclass("Job", [("name", str)], namespace={"tags": []})
+    jobs: Any = ("jobs", list[job], field(default_factory=list))  # type: ignore[valid-type]
+    with (
+        pytest.raises(TypeError, match=r"Job\.tags has no annotation"),
+        Cluster(make_dataclass("Queue", [jobs], bases=(zc.Replicated,)), 1),
+    ):
+        pass

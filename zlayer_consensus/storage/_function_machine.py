@@ -10,7 +10,7 @@ from typing import Any
 from zope.interface import alsoProvides, implementer
 
 from .._encoding.shapes import Shape
-from .._encoding.typed import Capture, StateCodec, is_class_type
+from .._encoding.typed import Capture, StateCodec, check_class_attributes, is_class_type
 from .._util.functions import check_function, signature_of
 from ._interfaces import ApplyContext, IStateMachine, IStateTimers
 from ._verified import verify_machine
@@ -36,7 +36,8 @@ class FunctionStateMachine:
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
         machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which documents the rules.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
-    :raises TypeError: if an argument is unsuitable.
+    :raises TypeError: if an argument is unsuitable. Also if a class in the state's type has a list, dict or set
+        without an annotation, such as ``jobs = []``, which would not be saved. A name in capitals is a constant.
     :raises ConversionError: if the initial state does not match its type.
     """
 
@@ -65,6 +66,7 @@ class FunctionStateMachine:
             self._add_timers(next_timer, on_timer)
 
         self._codec = _state_codec(initial_state, state_type)
+        check_class_attributes(self._codec.form, application=(apply, type(initial_state)))
         self.state_shape = self._codec.shape
         self.cluster_shape: Shape | None = None
         """The shape that the cluster has recorded, which every snapshot must fit. The node sets it.

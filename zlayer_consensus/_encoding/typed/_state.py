@@ -32,12 +32,12 @@ class StateCodec:
 
     def __init__(self, kind: Any) -> None:
         self._name = "plain value" if kind is Any else declared_name(kind)
-        self._form = form_of(kind, tagged=False, configure=None)
-        self.shape = shape_of(self._form)
+        self.form = form_of(kind, tagged=False, configure=None)
+        self.shape = shape_of(self.form)
 
     def capture(self, state: Any, *, checks: bool) -> Capture:
         """Return a capture that is yet to be taken. One for :meth:`chunks` needs ``checks``."""
-        return Capture(self._form, state, checks=checks)
+        return Capture(self.form, state, checks=checks)
 
     def chunks(self, state: Any, old_shape: Shape | None = None) -> Iterator[bytes]:
         """Yield the chunks of a snapshot, and empty ones for steps that have no output.
@@ -56,7 +56,7 @@ class StateCodec:
 
         with _converting(self._name):
             try:
-                for record, _ in Writer(checks=True, repeated=repeated).steps(self._form, state):
+                for record, _ in Writer(checks=True, repeated=repeated).steps(self.form, state):
                     yield record[:_CHUNK]
                     for start in range(_CHUNK, len(record), _CHUNK):
                         yield record[start : start + _CHUNK]
@@ -104,14 +104,14 @@ class StateCodec:
         if isinstance(state, Capture):
             state, _ = yield from state.value()
         with _converting(self._name):
-            for _, encoding in Writer(checks=False).steps(self._form, state):
+            for _, encoding in Writer(checks=False).steps(self.form, state):
                 hasher.update(encoding)
                 yield b""
         yield hasher.digest()[:_DIGEST_BYTES]
 
     def reader(self) -> StateReader:
         """Return an object that builds a state from the chunks of a snapshot."""
-        return StateReader(Loader(self._form), self._name)
+        return StateReader(Loader(self.form), self._name)
 
 
 class StateReader:

@@ -13,17 +13,18 @@ from typing import Any
 
 from ..._encoding import cbor
 from ..._encoding.shapes import Shape, type_text
-from ..._encoding.typed import Form, Record, form_of, shape_of
+from ..._encoding.typed import Form, Record, check_class_attributes, form_of, shape_of
 
 
 @cache
 def forms_of_fields(cls: type) -> dict[str, Form]:
     """Return the form of each field.
 
-    :raises TypeError: if the type of a field cannot be converted.
+    :raises TypeError: if the type of a field cannot be converted, or has an attribute that would not be saved.
     """
     record = form_of(cls, tagged=False, configure=None)
     assert isinstance(record, Record)
+    check_class_attributes(record, application=(cls,))
     return {name: field.form for name, field in record.fields.items()}
 
 
