@@ -7,7 +7,7 @@ import gc
 import re
 import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Any
@@ -160,6 +160,26 @@ class CaptureTests(SynchronousTestCase):
         state = Indexed([Job("a"), Job("b")])
         del state.by_name["a"]
         self.assertIn("state.by_name: it is not saved", self.check(Indexed, state))
+
+    def test_annotations_are_not_trusted_in_an_index_that_is_not_saved(self) -> None:
+        """Each of these annotations promises an immutable value, or another container, but the index holds a list."""
+        for annotation in (Sequence[str], tuple[str, ...], str, int | None, set[str], tuple[str, str]):
+            for frozen in (False, True):
+                helper = dataclasses.make_dataclass("Index", [("names", annotation)], frozen=frozen)
+
+                def build(self: Any, helper: Any = helper) -> None:
+                    self.index = helper(list(self.names))
+
+                kind = dataclasses.make_dataclass("Team", [("names", list[str])], namespace={"__post_init__": build})
+                codec = StateCodec(kind)
+                state = kind(["anna"])
+                expected = list(filter(None, codec.chunks(state)))
+                capture = taken(codec, state)
+
+                state.names.append("ben")
+                state.index.names.append("ben")
+                self.assertEqual(capture.obstacle, "")
+                self.assertEqual(outcome(codec.chunks(capture)), expected)
 
     def test_cached_property_is_no_obstacle_whatever_it_holds(self) -> None:
         job = Job("a")

@@ -52,7 +52,8 @@ class _Part(NamedTuple):
 
     :param step: its component in a path.
     :param is_hashed: whether the values are keys, or members of sets.
-    :param is_saved: false for an attribute that only the constructor restores, such as an index.
+    :param is_saved: false for an attribute that only the constructor restores, such as an index. The form of
+        such a part is always ``ANY``.
     :param default: the default of the field.
     """
 
@@ -247,7 +248,7 @@ class Capture:
 
     def _of_one_type(self, part: _Part, values: _Values, depth: int, walk: Walk) -> _Column:
         form = _form_of(part.form, values[0])
-        if form is None or _is_constant(form):
+        if form is None or (part.is_saved and _is_constant(form)):
             return values
         parts = self._parts(form, values, depth, walk, part.is_saved)
         columns = {each.step: self._in_one_step(each, depth + 1, walk) for each in parts}
@@ -276,7 +277,9 @@ class Capture:
         for name, field in form.fields.items():
             default = field.default.value if field.default else MISSING
             field_values = map(attrgetter(name), values)
-            parts.append(_Part(f".{name}", field.form, field_values, is_saved=is_saved, default=default))
+            # The encoder checks only saved values against their annotations. Others may have any type.
+            field_form = field.form if is_saved else ANY
+            parts.append(_Part(f".{name}", field_form, field_values, is_saved=is_saved, default=default))
 
         if others:
             walk.add(_PYTHON_LOOP * len(values))
@@ -457,7 +460,8 @@ def _is_mutable(form: Form) -> bool:
 def _is_constant(form: Form) -> bool:
     """Return whether no value of a form can change.
 
-    A value of the wrong type might change, but the encoder refuses it whatever it holds.
+    A value of the wrong type might change, but the encoder refuses it whatever it holds. So this says nothing about a
+    value that is not saved.
     """
     return not any(map(_may_change, forms_in(form)))
 
