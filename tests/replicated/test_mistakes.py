@@ -131,6 +131,8 @@ MEMBERS: dict[str, Any] = {
     "last_id": lambda: {"__annotations__": {"last_id": int}, "last_id": 0},
     "helper": lambda: {"helper": lambda self: None},
     "on_new_cluster": lambda: {"on_new_cluster": lambda self: None},
+    "__post_init__": lambda: {"__post_init__": lambda self: None},
+    "__attrs_post_init__": lambda: {"__attrs_post_init__": lambda self: None},
     "LIMIT": lambda: {"LIMIT": object()},
 }
 
@@ -194,6 +196,30 @@ def test_base_that_does_not_call_super_has_to_be_the_last_with_that_method() -> 
     type("App", (leases, orders, plain), {})
     with pytest.raises(TypeError, match=r"on_new_cluster from both Plain and Orders.*super\(\)"):
         type("App", (leases, plain, orders), {})
+
+
+def test_post_init_of_both_bases_runs_if_the_first_calls_super() -> None:
+    @dataclass
+    class Leases(zc.Replicated):
+        leases: int = 0
+
+        def __post_init__(self) -> None:
+            super().__post_init__()  # type: ignore[misc]
+            self.leases = 1
+
+    @dataclass
+    class Sessions(zc.Replicated):
+        sessions: int = 0
+
+        def __post_init__(self) -> None:
+            self.sessions = 2
+
+    @dataclass
+    class App(Leases, Sessions):
+        pass
+
+    with Cluster(App, 1) as cluster:
+        assert cluster.read_state(lambda app: (app.leases, app.sessions)) == (1, 2)
 
 
 def test_bases_may_have_equal_constants() -> None:

@@ -31,8 +31,9 @@ if TYPE_CHECKING:
 _RESERVED: Final = ("context", "timers", "db")
 _ATTRIBUTE: Final = re.compile(r"(?!_application_name$|_decimal_context$|_abc_|migrations$)_?[a-z]\w*")
 """The name of what may be meant as a field, and not as a constant."""
-_OF_EVERY_CLASS: Final = re.compile(r"__|_abc_|_is_(runtime_)?protocol$|migrations$")
-"""The names that Python gives to any class, and ``migrations``, which are merged."""
+_OF_EVERY_CLASS: Final = re.compile(r"__(?!(attrs_)?post_init__$)|_abc_|_is_(runtime_)?protocol$|migrations$")
+"""The names that Python may give to any class, and ``migrations``, which are merged. Only the application defines
+``__post_init__``, so it is treated like any other method."""
 
 
 class Replicated(Describable):
