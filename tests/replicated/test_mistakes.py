@@ -244,3 +244,10 @@ def test_container_without_an_annotation_is_refused_in_the_class_of_an_item() ->
         Cluster(make_dataclass("Queue", [jobs], bases=(zc.Replicated,)), 1),
     ):
         pass
+
+
+def test_call_of_a_class_that_was_defined_twice_is_explained() -> None:
+    declared = part("Leases", _expire=expire())
+    other = part("Leases", _expire=expire())
+    with pytest.raises(zc.ConversionError, match=r"another class with that name, .* imported twice"):
+        zc.Application(declared).types.encode_request(other._expire())
