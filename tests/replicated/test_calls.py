@@ -154,6 +154,22 @@ def test_reason_does_not_select_a_class_of_another_application_or_turn_a_check_i
     assert type(types.own_refusal(CommandRefused("Refused"))) is CommandRefused
 
 
+class User:
+    class NotFound(zc.DomainError):
+        pass
+
+
+class Order:
+    class NotFound(zc.DomainError):
+        pass
+
+
+def test_name_of_two_refusals_selects_neither_and_a_refusal_with_a_class_keeps_it() -> None:
+    types = zc.Application(InObjects).types
+    for error in (zc.DomainError("NotFound"), User.NotFound(), Order.NotFound()):
+        assert types.own_refusal(error) is error
+
+
 def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:
     wrong: Any = 5
     last = app.cluster.node().metrics().last

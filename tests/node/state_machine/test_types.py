@@ -238,11 +238,96 @@ def test_refusal_of_a_plain_command_has_its_class() -> None:
         cluster.propose("deploy")
 
 
-def test_of_two_refusals_with_one_name_only_that_beside_the_commands_is_chosen() -> None:
-    other = type("NoCapacity", (zc.DomainError,), {"__module__": "elsewhere"})
-    error = zc.DomainError(other.__name__)
-    assert type(zc.declare_raft_types(Deploy).own_refusal(error)) is NoCapacity
-    assert zc.declare_raft_types().own_refusal(error) is error
+class User:
+    class NotFound(zc.DomainError):
+        pass
+
+
+class Order:
+    class NotFound(zc.DomainError):
+        pass
+
+
+class OutOfStock(zc.DomainError):
+    def __init__(self, item: str) -> None:
+        super().__init__(f"no {item} is left", details={"left": 0})
+        self.item = item
+
+    def __str__(self) -> str:
+        return f"{self.item} is sold out"
+
+
+class OutOfSeats(zc.DomainError):
+    """It can be printed without its attribute, but a handler would miss that."""
+
+    def __init__(self, row: str) -> None:
+        super().__init__("no seat is left")
+        self.row = row
+
+
+class OutOfRooms(zc.DomainError):
+    def __init__(self, hotel: str) -> None:
+        super().__init__("no room is left")
+        vars(self).update(hotel=hotel)
+
+    def __str__(self) -> str:
+        return f"{vars(self)['hotel']} is full"
+
+
+@dataclass
+class OverLimit(zc.DomainError):
+    amount: int
+
+    def __post_init__(self) -> None:
+        self.excess = self.amount - 10
+
+
+def refusing(error: zc.DomainError) -> Cluster[Any, Any, Any]:
+    def refuse(state: object, command: object) -> None:
+        raise error
+
+    return Cluster(application(Count, function=refuse))
+
+
+@pytest.mark.parametrize(
+    ("error", "text", "details"),
+    [
+        (User.NotFound("no such user"), "no such user", {}),
+        (Order.NotFound("no such order"), "no such order", {}),
+        (OutOfStock("tea"), "no tea is left", {"left": 0}),
+        (OutOfSeats("A"), "no seat is left", {}),
+        (OutOfRooms("Ritz"), "no room is left", {}),
+        (OverLimit(12), "OverLimit: amount=12", {"amount": 12}),
+    ],
+)
+def test_refusal_that_is_ambiguous_or_would_lack_an_attribute_is_plain_on_every_route(
+    error: zc.DomainError, text: str, details: dict[str, int]
+) -> None:
+    with refusing(error) as cluster:
+        for propose in routes(cluster):
+            with pytest.raises(zc.DomainError) as caught:
+                propose(Count(1))
+            plain = caught.value
+            assert type(plain) is zc.DomainError
+            assert (plain.reason, str(plain), plain.details) == (type(error).__name__, text, details)
+
+
+def test_refusal_beside_the_commands_is_not_preferred_to_one_with_its_name_elsewhere() -> None:
+    kinds = [type("Missing", (zc.DomainError,), {"__module__": module}) for module in (__name__, "elsewhere")]
+    error = zc.DomainError(kinds[0].__name__)
+    assert zc.declare_raft_types(Deploy).own_refusal(error) is error
+
+
+def test_refusal_whose_field_has_not_arrived_is_plain() -> None:
+    error = zc.DomainError("NoCapacity", "from another release", {"available": 2})
+    assert zc.declare_raft_types(Deploy).own_refusal(error) is error
+
+
+def test_refusal_with_slots_has_its_class_although_its_decorator_has_made_a_second_one() -> None:
+    original = make_dataclass("Slotted", [("free", int), ("unit", str, "GB")], bases=(zc.DomainError,))
+    slotted: Any = dataclass(slots=True)(original)
+    made = zc.declare_raft_types().own_refusal(zc.DomainError("Slotted", "", {"free": 2}))
+    assert made == slotted(2)
 
 
 def test_caller_without_the_class_gets_the_reason_and_the_fields() -> None:
