@@ -105,6 +105,43 @@ def variables_of(kind: Any) -> dict[type, Variables]:
     return found
 
 
+def first_argument(kind: Any, generic: Any) -> Any:
+    """Return the ``T`` of a class or a ``Class[X]`` that is derived from ``generic[T]``; ``Any`` if it is not given.
+
+    A name in quotes is looked up in the module of the class that gives it.
+
+    :raises NameError: if one is not defined. Any other exception is possible, too, since the text is evaluated.
+    """
+    return _first_argument(kind, generic, typing.get_origin(kind) or kind)
+
+
+def _first_argument(base: Any, generic: Any, owner: type) -> Any:
+    """Return that argument as one base of ``owner`` gives it. It may contain the type variables of ``owner``."""
+    origin = typing.get_origin(base) or base
+    if not (isinstance(origin, type) and issubclass(origin, generic)):
+        return Any
+
+    hint: Any = Any
+    if origin is generic:
+        hint = vars(generic)["__parameters__"][0]
+    for inner in vars(origin).get("__orig_bases__", origin.__bases__):
+        if hint is Any:
+            hint = _first_argument(inner, generic, origin)
+
+    # The other arguments are not evaluated, since they may need names that only type checkers import.
+    needed = (hint,) if isinstance(hint, typing.TypeVar) else getattr(hint, "__parameters__", ())
+    given = zip(getattr(origin, "__parameters__", ()), typing.get_args(base), strict=False)
+    return bound(hint, {variable: _evaluated(each, owner) for variable, each in given if variable in needed})
+
+
+def _evaluated(hint: Any, owner: type) -> Any:
+    """Return a type that is named in the list of bases of a class, with the names in quotes resolved."""
+    module = getattr(sys.modules.get(owner.__module__), "__dict__", {})
+    scope = {each.__name__: each for each in (owner, *getattr(owner, "__type_params__", ()))}
+    holder = type(owner.__name__, (), {"__annotations__": {"hint": hint}})
+    return typing.get_type_hints(holder, module, scope, include_extras=True)["hint"]
+
+
 def bound(hint: Any, variables: Variables) -> Any:
     """Return an annotation with its type variables replaced; by ``Any`` if they are not given."""
     if isinstance(hint, typing.TypeVar):

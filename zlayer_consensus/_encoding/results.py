@@ -1,13 +1,15 @@
-"""The result of a state machine's command that has a type of its own, as in ``class Add(Command[int])``."""
+"""The result of a state machine's call that has a type of its own, as in ``class Add(Command[int])``."""
 
 from __future__ import annotations
 
 import warnings
+from collections.abc import Iterable
 from contextlib import suppress
+from enum import Enum
 from typing import Any
 
 from ..errors import ConversionError
-from .typed import Codec, TypedCodec
+from .typed import Choice, Codec, Container, Custom, FixedTuple, Flags, Form, Optional, Record, TypedCodec, Union
 
 
 class ResultCodec:
@@ -16,10 +18,13 @@ class ResultCodec:
     The log does not record a command's own type, and 0.6.0 ignores it. So members, clients and sessions that know
     that type work together with others that do not. They must all use the same encoding for every result that all of
     them can convert.
+
+    The same holds for a query that gets its type from a generic base, which 0.7.0 ignores. Its ``response`` is the type
+    of that base, with ``Any`` for the type variables.
     """
 
-    def __init__(self, command: str, own: TypedCodec, response: Codec) -> None:
-        self._command = command
+    def __init__(self, call: str, own: TypedCodec, response: Codec) -> None:
+        self._call = call
         self._own = own
         self._response = response
         self.shape = own.shape
@@ -44,12 +49,13 @@ class ResultCodec:
         if not problem:
             return value
 
-        with suppress(ConversionError):  # as a plain value, an encoded dataclass reads like a dict
-            typed = self._own.decode(data)
-            if _why_unfit(self._response, typed):
-                return typed
+        try:
+            return self._own.decode(data)  # as a plain value, an encoded dataclass reads like a dict
+        except ConversionError:
+            if _may_stand_for_object(self._own.form, value):  # the sender's version of the class differs
+                raise
 
-        text = f"the result of {self._command} does not fit its Command[...], and will be refused in future"
+        text = f"the result of {self._call} does not fit its declared type, and will be refused in future"
         warnings.warn(f"{text}: {problem}", DeprecationWarning, stacklevel=1)
         return value
 
@@ -71,3 +77,28 @@ def _why_unfit(codec: Codec, value: Any) -> str:
     except ConversionError as error:
         return error.problem
     return ""
+
+
+def _may_stand_for_object(form: Form, value: Any) -> bool:
+    """Return whether a value has what looks like an encoded instance in a place where the form expects an instance."""
+    match form:
+        case Record():
+            return type(value) is dict
+        case Union() if form.classes and type(value) is dict:  # a map from the name of the class to its fields
+            return [type(each) for each in value.values()] == [dict]
+        case Choice():
+            return any(isinstance(each, Enum) and type(each.value) is type(value) for each in form.values())
+        case Flags():
+            return type(value) is int
+        case Custom():
+            return value is not None
+        case Optional():
+            return _may_stand_for_object(form.other, value)
+        case FixedTuple() if type(value) is tuple:
+            return any(map(_may_stand_for_object, form.items, value))
+        case Container() if type(value) is form.kind and isinstance(value, dict):
+            in_keys = any(_may_stand_for_object(form.key, each) for each in value)
+            return in_keys or any(_may_stand_for_object(form.item, each) for each in value.values())
+        case Container() if type(value) is form.kind and isinstance(value, Iterable):
+            return any(_may_stand_for_object(form.item, each) for each in value)
+    return False

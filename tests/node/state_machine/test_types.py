@@ -337,3 +337,116 @@ def test_caller_without_the_class_gets_the_reason_and_the_fields() -> None:
     with Cluster(application(Count, function=refuse)) as cluster, pytest.raises(zc.DomainError) as caught:
         cluster.client().propose(Count(1))
     assert (type(caught.value), caught.value.details) == (zc.DomainError, {"free": 2})
+
+
+@dataclass(frozen=True)
+class Hire(zc.Command["Job"]):
+    value: Any
+
+
+@dataclass(frozen=True)
+class HireMany(Step[list["Job"]]):
+    pass
+
+
+@dataclass(frozen=True)
+class Find(zc.Query["Job"]):
+    value: Any
+
+
+@dataclass(frozen=True)
+class Get(zc.Query[T | None], Generic[T]):
+    value: Any
+
+
+@dataclass(frozen=True)
+class GetJob(Get["Job"]):
+    pass
+
+
+@dataclass(frozen=True)
+class Job:
+    name: str
+
+
+def test_type_of_a_result_can_be_in_quotes_and_come_from_a_generic_base() -> None:
+    commands = Hire | HireMany
+    types: Any = zc.declare_raft_types(commands, client_commands=commands, client_queries=Find | GetJob)
+    jobs = zc.Application(
+        lambda: zc.FunctionStateMachine({}, lambda state, command: [Job("a")] if command.value else Job("a")),
+        types=types,
+        query=lambda state, query: Job("a"),
+    )
+    with Cluster(jobs) as cluster:
+        assert [propose(Hire(0)) for propose in routes(cluster)] == [Job("a")] * ROUTES
+        assert [propose(HireMany(1)) for propose in routes(cluster)] == [[Job("a")]] * ROUTES
+        for caller in (cluster.at(2), cluster.client()):
+            for call in (caller.query, caller.wait_until):
+                assert [call(Find(0)), call(GetJob(0))] == [Job("a")] * 2
+
+
+def derived(generic: Any, *arguments: Any) -> Any:
+    return make_dataclass("Derived", [], bases=(generic[arguments],), frozen=True)
+
+
+def test_query_whose_type_cannot_be_resolved_is_refused_with_that_reason() -> None:
+    with pytest.raises(TypeError, match=r"of Derived cannot be resolved \(name 'Missing' is not defined\)"):
+        zc.declare_raft_types(client_queries=derived(zc.Query, "Missing"))
+
+
+def test_query_with_type_arguments_is_refused_with_the_cure() -> None:
+    with pytest.raises(TypeError, match=r"derive a class from Get\[Job\]"):
+        zc.declare_raft_types(client_queries=Get[Job])
+
+
+def test_type_that_cannot_be_resolved_is_ignored_with_that_reason_where_plain_results_work() -> None:
+    command = echo("Missing")
+    query = derived(Get, "Missing")
+    with pytest.warns(DeprecationWarning, match="name 'Missing' is not defined") as warned:
+        types = zc.declare_raft_types(command, client_queries=query)
+    assert len(warned) == 2
+    assert types.response_codec(command(7)).copy(7) == types.result_codec(query(7)).copy(7) == 7
+
+
+def test_only_the_type_of_the_result_has_to_be_resolved() -> None:
+    command = derived(zc.Command, Receipt, "Missing")
+    assert zc.declare_raft_types(command).response_codec(command()).copy(Receipt(7)) == Receipt(7)
+
+
+@pytest.mark.filterwarnings("ignore:the result (type )?of Derived")
+@pytest.mark.parametrize(("result", "value"), [(bytes, b"\x01"), (Sequence[int], [1]), (object, 7), (Receipt, None)])
+def test_plain_result_of_a_query_with_a_generic_base_keeps_its_bytes(result: Any, value: Any) -> None:
+    query = derived(Get, result)
+    codec = zc.declare_raft_types(client_queries=query).result_codec(query(0))
+    data = zc.declare_raft_types().encode_response(value)
+    assert codec.encode(value) == data
+    assert codec.decode(data) == value
+
+
+RENAMED: Any = make_dataclass("Receipt", [("serial", int)], frozen=True)
+REFUND: Any = make_dataclass("Refund", [("number", int)], frozen=True)
+PAUSED: Any = Enum("PAUSED", {"PAUSED": "paused"})
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "result"),
+    [
+        (Receipt, RENAMED, RENAMED(7)),
+        (Receipt | None, REFUND, REFUND(7)),
+        (list[Receipt | None], list[RENAMED | None], [None, RENAMED(7)]),
+        (dict[str, Receipt], dict[str, RENAMED], {"a": RENAMED(7)}),
+        (tuple[int, Receipt], tuple[int, RENAMED], (1, RENAMED(7))),
+        (Stage, PAUSED, PAUSED.PAUSED),
+    ],
+)
+@pytest.mark.filterwarnings("ignore:the result of Echo")  # as an error, the warning alone would fail the call
+def test_result_that_an_old_client_cannot_decode_is_unavailable(old: Any, new: Any, result: Any) -> None:
+    def reply(state: dict[str, int], command: object) -> Any:
+        state["calls"] = 1
+        return result
+
+    command = echo(old)
+    with Cluster(application(echo(new), function=reply), 1) as cluster:
+        client = cluster.client(application(command))
+        with pytest.raises(ResultUnavailable):
+            client.propose(command(0))
