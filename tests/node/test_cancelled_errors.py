@@ -13,7 +13,7 @@ from zope.interface import implementer
 
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster, failing_tasks
 from zlayer_consensus import Application, MemStateMachine, Query
-from zlayer_consensus.errors import CallFailed, ReplayDiverged, StorageCorrupt
+from zlayer_consensus.errors import CallFailed, ReplayDiverged, SnapshotLoadFailed
 from zlayer_consensus.storage import IStateDigest
 
 
@@ -52,7 +52,7 @@ class TwistedCancellationTests(SynchronousTestCase):
         self.cluster.result(leader.snapshot())
         node = self.cluster.make(2, machine=self.store_with("restore"))
         self.cluster.result(leader.add_learner(2, self.cluster.address(2), blocking=False))
-        self.assertIsInstance(cause := self.cluster.result(node.when_stopped()), StorageCorrupt)
+        self.assertIsInstance(cause := self.cluster.result(node.when_stopped()), SnapshotLoadFailed)
         self.assertIn("CancelledError", str(cause))
 
     def test_restore_at_the_start_names_the_snapshot(self) -> None:
@@ -60,7 +60,7 @@ class TwistedCancellationTests(SynchronousTestCase):
         self.cluster.result(node.snapshot())
         self.cluster.stop(1)
         store: Any = node._runtime.store
-        with self.assertRaisesRegex(StorageCorrupt, "snap/.*CancelledError"):
+        with self.assertRaisesRegex(SnapshotLoadFailed, "snapshot after entry .*CancelledError"):
             self.cluster.make(1, machine=store.reopened(self.store_with("restore").machine))
 
     def test_digest_is_reported_as_failed(self) -> None:

@@ -29,7 +29,14 @@ from tests.kits.simulated_nodes.node_cluster import (
     propose_all,
 )
 from zlayer_consensus import Application, ConsensusNode, MemLogStore, MemStateMachine
-from zlayer_consensus.errors import ApplyFailed, SnapshotFailed, StorageCorrupt, StorageFailed
+from zlayer_consensus.errors import (
+    ApplyFailed,
+    ExitCode,
+    SnapshotFailed,
+    SnapshotLoadFailed,
+    StorageCorrupt,
+    StorageFailed,
+)
 from zlayer_consensus.storage import MAX_CHUNK_BYTES, IStateDigest, IStateTimers, IStateVersions
 from zlayer_consensus.testing import Cluster
 
@@ -262,10 +269,10 @@ class MachineTests(ContractTestCase):
         self.cluster.run(75.0, step=0.5)  # a wait is reported after a minute
         self.assertIn("has been waiting for Own.restore", "".join(lines))
         waiting.callback(None)
-        self.assertIn("Own.restore did not read it to the end", str(self.cluster.error(started, StorageCorrupt)))
+        self.assertIn("Own.restore did not read it to the end", str(self.cluster.error(started, SnapshotLoadFailed)))
 
     def test_restore_that_is_a_plain_function_is_named(self) -> None:
-        error = self.cluster.error(self.start_with(lambda *_: None), StorageCorrupt)
+        error = self.cluster.error(self.start_with(lambda *_: None), SnapshotLoadFailed)
         self.assertIn("Own.restore must be a coroutine function", str(error))
 
     def test_restore_that_catches_the_error_of_a_damaged_snapshot_does_not_start_with_a_part_of_it(self) -> None:
@@ -280,7 +287,29 @@ class MachineTests(ContractTestCase):
             change(store, "reader", "next_chunk", next_chunk)
 
         error = self.cluster.error(self.start_with(restore, damage), StorageCorrupt)
-        self.assertIn("Own.restore did not read it to the end, or has caught an error", str(error))
+        self.assertEqual((error.path, error.reason), ("snapshot", "damaged"))
+
+    def test_bug_in_restore_is_not_reported_as_damage(self) -> None:
+        async def restore(machine: Any, chunks: AsyncIterator[bytes]) -> None:
+            async for _ in chunks:
+                raise KeyError("jobs")
+
+        error = self.cluster.error(self.start_with(restore), SnapshotLoadFailed)
+        self.assertRegex(str(error), "restore has failed .* KeyError: 'jobs'")
+        self.assertEqual(error.exit_code, ExitCode.APPLICATION_FAILED)
+
+    def test_damage_is_reported_as_such_if_restore_turns_it_into_another_exception(self) -> None:
+        async def restore(machine: Any, chunks: AsyncIterator[bytes]) -> None:
+            try:
+                await ChunkedMachine.restore(machine, chunks)
+            except Exception as error:
+                raise RuntimeError("cannot restore") from error
+
+        def damage(store: Any) -> None:
+            change(store, "reader", "next_chunk", lambda real: real().addCallback(lambda _: None))
+
+        error = self.cluster.error(self.start_with(restore, damage), StorageCorrupt)
+        self.assertIn("it ends within the session table", str(error))
 
 
 def change(store: Any, factory: str, method: str, replacement: Callable[..., Any]) -> None:

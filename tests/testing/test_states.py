@@ -316,7 +316,7 @@ class UpgradeTests(StatesTestCase):
 
         self.passes(scenario(Guarded), (0,))
         self.assertRegex(str(self.failure(scenario(Doubling))), "upgrade: .* the snapshot is .* guard the change")
-        self.assertRegex(str(self.failure(scenario(NewFormat))), "cannot restore what snapshot|could not be loaded")
+        self.assertRegex(str(self.failure(scenario(NewFormat))), "cannot restore what snapshot|restore has failed")
 
 
 class DifferenceTests(SynchronousTestCase):

@@ -209,7 +209,8 @@ class IStateMachine(Interface):
         one then replaces it in one step. Nothing is applied meanwhile. Handling one chunk should take a few ms at most.
 
         Any exception means that the snapshot cannot be used, and stops the node. ``chunks`` itself raises if the
-        snapshot is damaged; do not catch that exception.
+        snapshot is damaged; do not catch that exception. An exception of your own code is reported as
+        :class:`~zlayer_consensus.errors.SnapshotLoadFailed`, except for an ``OSError``, which counts as a disk failure.
 
         :param chunks: what the iterator of ``snapshot`` yielded, chunk by chunk. Read it to its end.
         """

@@ -88,7 +88,8 @@ class OfflineReplica:
             return next(chunks, None)
 
         self._declaration.check_cluster(point.membership)
-        sessions = self._call(point.last, "the snapshot", restore_machine, self._node, self._machine, next_chunk)
+        last = point.last
+        sessions = self._call(last, "the snapshot", restore_machine, self._node, self._machine, last, next_chunk)
         self._state.restore(point, sessions)
         self._applier.restored()
 
