@@ -74,7 +74,6 @@ def little_memory(megabytes: int = 150) -> Iterator[None]:
         (Fields, "self.texts += [TEXT] * MANY"),
         (Fields, "self.one = [TEXT] * MANY"),
         (Fields, "r = [TEXT] * MANY"),
-        (Fields, "r = [[0] * 5000] * 5000"),
         (Fields, "r = [1 << 4_000_000] * MANY"),
         (Fields, "r = {(user, TEXT) for user in range(MANY)}"),
         (Fields, "self.one = {(user, TEXT) for user in range(MANY)}"),
@@ -91,6 +90,11 @@ def little_memory(megabytes: int = 150) -> Iterator[None]:
 def test_command_that_repeats_a_large_text_fails_early(kind: Any, script: str) -> None:
     with Cluster(kind, 1) as cluster, little_memory(), pytest.raises(zc.CallFailed, match=r"more than [\d,]+ bytes"):
         cluster.propose(Methods.do(script))
+
+
+def test_command_whose_result_repeats_a_long_list_fails_early() -> None:
+    with Cluster(Fields, 1) as cluster, little_memory(), pytest.raises(zc.CallFailed, match="more than 65536 items"):
+        cluster.propose(Methods.do("r = [[0] * 5000] * 5000"))
 
 
 @pytest.mark.parametrize("kind", [Fields, Tables])

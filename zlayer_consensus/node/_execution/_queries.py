@@ -8,8 +8,10 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..._calls.read_sets import ReadSet
-from ..._encoding.raft_types import Query, RaftTypes
-from ...errors import DeadlineExceeded
+from ..._encoding.calls import MAX_RESPONSE_BYTES
+from ..._encoding.raft_types import Query, RaftTypes, is_too_large
+from ..._encoding.typed import encode_within
+from ...errors import ConversionError, DeadlineExceeded
 
 
 class QueryCall:
@@ -51,8 +53,19 @@ class QueryCall:
         self.deadline = now + self.timeout
 
     def convert(self, result: object) -> object:
-        """Return a result as the caller gets it."""
-        return self._codec.encode(result) if self.encoded else self._codec.copy(result)
+        """Return a result as the caller gets it.
+
+        :raises ConversionError: if it does not have its type, or is too large.
+        """
+        try:
+            if self.encoded:
+                return encode_within(self._codec, result, MAX_RESPONSE_BYTES)
+            return self._codec.copy(result)
+        except ConversionError as error:
+            if not is_too_large(error):
+                raise
+            advice = "return less at a time, for example page by page"
+            raise ConversionError(error.what, error.type_name, f"{error.problem}; {advice}") from None
 
     def convert_large(self, result: object) -> object:
         """Like :meth:`convert`, in a thread, where the limits are higher."""
