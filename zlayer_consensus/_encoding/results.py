@@ -63,11 +63,32 @@ class ResultCodec:
         """See :meth:`Codec.copy`."""
         return self.decode(self.encode(value))
 
+    @property
+    def candidates(self) -> tuple[Codec, ...]:
+        """The codecs that may have encoded a result. If both can read it, the caller gets the type of the first."""
+        return self._own, self._response
+
     def to_json(self, value: Any) -> Any:
         """See :meth:`Codec.to_json`."""
         if _why_unfit(self._response, value):
             return self._own.to_json(value)
         return self._response.to_json(value)
+
+
+def result_for_client(codec: Codec, data: bytes) -> bytes:
+    """Return an encoded result with the fields that have their default, since a client may have other defaults.
+
+    A result of another type, which a member with another release may have encoded, is returned as it is.
+    """
+    candidates = codec.candidates if isinstance(codec, ResultCodec) else (codec,)
+    typed = [each for each in candidates if isinstance(each, TypedCodec)]
+    if not any(each.default_fields for each in typed):
+        return data
+
+    for candidate in typed:
+        with suppress(ConversionError):
+            return candidate.with_defaults(data)
+    return data
 
 
 def _why_unfit(codec: Codec, value: Any) -> str:

@@ -10,6 +10,7 @@ from twisted.internet.interfaces import IReactorTime
 from ..._calls.read_sets import ReadSet
 from ..._encoding.calls import MAX_RESPONSE_BYTES
 from ..._encoding.raft_types import Query, RaftTypes, is_too_large
+from ..._encoding.results import result_for_client
 from ..._encoding.typed import encode_within
 from ...errors import ConversionError, DeadlineExceeded
 
@@ -59,7 +60,8 @@ class QueryCall:
         """
         try:
             if self.encoded:
-                return encode_within(self._codec, result, MAX_RESPONSE_BYTES)
+                data = encode_within(self._codec, result, MAX_RESPONSE_BYTES)
+                return result_for_client(self._codec, data)
             return self._codec.copy(result)
         except ConversionError as error:
             if not is_too_large(error):
