@@ -138,13 +138,13 @@ def test_command_is_refused_if_frees_space_returns_a_coroutine(board: Board) -> 
 
 def test_result_of_the_frees_space_function_is_passed_to_propose(board: Board) -> None:
     node, flags = board.cluster.node(), []
-    propose = node.propose
+    propose = node.serving.propose_encoded
 
     def record(command: Any, **options: Any) -> Any:
         flags.append(options["frees_space"])
         return propose(command, **options)
 
-    vars(node)["propose"] = record
+    vars(node.serving)["propose_encoded"] = record
     for note in ("less", "more"):
         board.propose(ANNA, {"Write": {"author": "anna", "note": note}})
     assert flags == [True, False]
