@@ -18,7 +18,7 @@ from twisted.web.pages import notFound
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from zlayer_consensus._http import SiteLimits, limited_site
+from zlayer_consensus._http import SiteLimits, _pool, limited_site
 from zlayer_consensus._util.addresses import base_url
 from zlayer_consensus.errors import (
     InvalidMessage,
@@ -58,6 +58,25 @@ class Missing(Resource):
 
     def getChild(self, path: bytes, request: Any) -> Any:
         return notFound()
+
+
+class DeadConnectionTests(LoopbackCase):
+    async def kernel_timeouts(self, name: str, connect_timeout: float) -> list[float]:
+        """Make a call, and return the seconds of silence after which the kernel is told to close its connection."""
+        timeouts: list[float] = []
+        self.patch(_pool, "close_when_dead", lambda _socket, seconds: timeouts.append(seconds))
+        await self.network.stop()
+        self.network = HttpNetwork(self.reactor, clock=self.clock, connect_timeout=connect_timeout)
+        await self.call(REQUESTS[name])
+        return timeouts
+
+    async def test_kernel_watches_forwarded_calls_for_the_connect_timeout_and_at_least_five_seconds(self) -> None:
+        self.assertEqual(await self.kernel_timeouts("propose", 1.0), [5.0])
+        self.assertEqual(await self.kernel_timeouts("operate", 20.0), [20.0])
+
+    async def test_kernel_does_not_watch_other_calls(self) -> None:
+        for name in ("vote", "append", "snapshot", "query"):
+            self.assertEqual(await self.kernel_timeouts(name, 5.0), [], name)
 
 
 class CallTests(LoopbackCase):

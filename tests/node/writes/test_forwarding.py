@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 import attrs
 import pytest
 from twisted.internet.defer import Deferred, fail
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
@@ -47,7 +48,7 @@ from zlayer_consensus.network import (
 )
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.node._writes._forward_server import DuplicateFilter
-from zlayer_consensus.raft import AppendRequest, HardState, RunId
+from zlayer_consensus.raft import AppendRequest, ConsensusConfig, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
 
 propose_once = partial(propose_all, retry=False)
@@ -634,3 +635,42 @@ class PipelineTests(NodeTestCase):
         self.cluster.run(0.2)
         self.cluster.result(self.node.propose(["set", "x", 1], retry=False), 0.25)
         self.cluster.error(stuck, OutcomeUnknown, 50)
+
+
+class SilentLeaderTests(NodeTestCase):
+    """Calls that the follower does not repeat, while the leader that has received them does not reply."""
+
+    def silence_leader(self) -> None:
+        """Let the leader accept connections, but neither reply nor send, like a process that is suspended."""
+        for other in self.cluster.followers():
+            self.cluster.network.clog(self.leader.peer_address, other.peer_address)
+        self.addCleanup(self.cluster.network.restore)
+
+    def assert_ends_an_election_timeout_after_the_election(self, node: ConsensusNode, call: Deferred[Any]) -> None:
+        self.cluster.until(lambda: node.metrics().leader_id not in (None, self.leader.node_id))
+        self.cluster.run(ConsensusConfig().election_timeout_min - 0.1)
+        self.assertNoResult(call)
+
+        error = self.cluster.error(call, OutcomeUnknown, seconds=0.2)
+        self.assertIn("the leader has changed", str(error))
+
+    def test_command_without_retries_ends_soon_after_the_election(self) -> None:
+        node = self.follower
+        self.silence_leader()
+        call = node.propose(["add", "n", 1], timeout=30, retry=False)
+        self.assert_ends_an_election_timeout_after_the_election(node, call)
+
+    def test_change_of_the_members_ends_soon_after_the_election(self) -> None:
+        node = self.follower
+        self.silence_leader()
+        call = node.remove_member(9, timeout=30)
+        self.assert_ends_an_election_timeout_after_the_election(node, call)
+
+    def test_call_outlasts_a_leader_that_is_only_slow(self) -> None:
+        async def respond_late(request: ProposeRequest) -> RpcReply:
+            await deferLater(self.cluster.clock, 20)
+            return await self.leader.raft_service.handle(envelope_from(self.follower, self.leader), request)
+
+        spy = ForwardSpy(self.cluster, self.leader)
+        spy.respond = lambda request: Deferred.fromCoroutine(respond_late(request))
+        self.assertEqual(self.cluster.result(self.follower.propose(["add", "n", 1], timeout=30, retry=False)), 1)

@@ -50,6 +50,8 @@ _LANES = {"control": 4, "append": 16, "snapshot": 2, "forward": 32, "probe": 0, 
 _MAX_PEERS = 1024
 _SMALL_BYTES = 64 << 10
 """A larger request can still be in transit on a slow link for seconds after the socket has accepted its last byte."""
+_LEAST_DEAD_AFTER = 5.0
+"""The least seconds of silence after which the kernel may close a connection. With less, a few lost packets would."""
 
 _log = Logger("zlayer_consensus.network")
 
@@ -101,7 +103,8 @@ class HttpNetwork:
     :param clock: for the timeouts of calls; by default the reactor.
     :param connect_timeout: seconds for making a connection, without its TLS handshake. A call that waits longer than
         its own timeout for a connection fails; a handshake then goes on, and the next call gets the connection. Once
-        the request is sent, the call's timeout restarts.
+        the request is sent, the call's timeout restarts. On Linux, a connection for forwarded commands is closed if
+        the peer's machine acknowledges nothing for this long, and for at least 5 seconds.
     :param idle_timeout: seconds after which an unused connection is closed. It must be shorter than the idle timeout of
         the peer's site (75 for ours, 60 for twisted.web's); otherwise a request may be lost when the peer closes first.
     :param tls: enables TLS for all calls. With a :class:`~zlayer_consensus.tls.PeerTls`, this node presents its
@@ -242,10 +245,21 @@ class HttpNetwork:
             else:
                 pool = make_pool(self._reactor, _LANES[lane], self._idle_timeout)
                 self._pools.append(pool)
-                agent = Agent.usingEndpointFactory(self._reactor, self._endpoints.towards(member), pool)
+                endpoints = self._endpoints.towards(member, self._dead_after(lane))
+                agent = Agent.usingEndpointFactory(self._reactor, endpoints, pool)
             client = make_client(agent)
             self._clients[lane, member] = client
         return client
+
+    def _dead_after(self, lane: str) -> float | None:
+        """Return the seconds of silence after which the kernel closes a lane's connections, if it is to watch them.
+
+        Only forwarded commands need that, because :meth:`_suspect` spares them. In other lanes it would abort uploads
+        to a member that is paused.
+        """
+        if lane != "forward":
+            return None
+        return max(_LEAST_DEAD_AFTER, self._connect_timeout)
 
     def stop(self) -> Deferred[None]:
         """Fail all pending calls with ``PeerUnreachable``, and close the connections; fires when they are closed."""
@@ -342,7 +356,7 @@ class _Call:
 
         Large requests keep their timeout. They can legitimately be silent for long, HTTP has no ping to check on them,
         and one late heartbeat must not abort them. Forwarded commands keep it too, because their outcome would be
-        unknown; the node repeats them by itself.
+        unknown; the kernel watches their connections instead.
 
         :param silent_since: when the other connection fell silent.
         :param forwarded_silence: forwarded reads fail no sooner than this many seconds after ``silent_since``, unless

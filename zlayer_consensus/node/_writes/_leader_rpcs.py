@@ -1,13 +1,14 @@
 """The RPCs from a follower to the leader: their numbers, their timeouts, and what their errors mean.
 
 The node that receives a request never forwards it further. A request that gets no reply is not resent, because that
-could execute it twice (J-42 in ``docs/internals/hazards.rst``).
+could execute it twice (J-42 in ``docs/internals/hazards.rst``). Its caller waits for as long as the receiver leads,
+because a leader may only be slow. Once another member leads, the receiver has one more election timeout to reply.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
@@ -33,8 +34,6 @@ from .._members._address_book import AddressBook
 from .._members._operations import Operation
 from .._members._peers import Peers
 
-_T = TypeVar("_T")
-
 
 class _RequestNumbers:
     """Numbers the forwarded requests, so that the leader can recognise duplicates."""
@@ -55,10 +54,9 @@ class _RequestNumbers:
         oldest = next(number for number, sent_in in self._unanswered.items() if sent_in == term)
         return oldest, self._last
 
-    def answered(self, result: _T, number: int) -> _T:
-        """Record that request ``number`` has got a reply or has failed. Pass ``result`` through unchanged."""
+    def answered(self, number: int) -> None:
+        """Record that request ``number`` has got a reply or has failed."""
         del self._unanswered[number]
-        return result
 
 
 class LeaderRpcs(Part):
@@ -70,6 +68,8 @@ class LeaderRpcs(Part):
         self._book = book
         self._peers = peers
         self._numbers = _RequestNumbers()
+        self._awaited: dict[int, tuple[int, Deferred[RpcReply]]] = {}
+        """By the number of each request whose reply is still awaited: its receiver, and the Deferred of the reply."""
 
     def make_request(self, proposals: Sequence[ForwardedProposal]) -> ProposeRequest:
         """Return a numbered request for a batch of proposals. The caller must pass it to :meth:`send`."""
@@ -119,7 +119,36 @@ class LeaderRpcs(Part):
         # Wait a little longer than the leader itself does, so that its reply can still arrive.
         limit = min(timeout, MAX_TIMEOUT_MS / 1000) + self._config.control_timeout
         reply = self._peers.call(leader_id, request, limit, progress)
-        return reply.addBoth(self._numbers.answered, request.number)
+        self._awaited[request.number] = leader_id, reply
+        return reply.addBoth(self._ended, request.number)
+
+    def _ended(self, result: RpcReply | Failure, number: int) -> RpcReply | Failure:
+        self._numbers.answered(number)
+        if number not in self._awaited:  # ``_give_up`` has cancelled it
+            return Failure(OutcomeUnknown("the leader has changed, and the former one has not replied"))
+        del self._awaited[number]
+        return result
+
+    def leader_changed(self) -> None:
+        """Limit the wait for the replies of former leaders, which may be suspended or cut off.
+
+        A former leader that runs needs a moment to learn what has become of its entries, and then gives exact outcomes.
+        """
+        leader_id = self._core.leader_id
+        if leader_id is None:  # the same member may be elected again
+            return
+        for number, (receiver, _) in self._awaited.items():
+            if receiver != leader_id:
+                self._clock.callLater(self._config.election_timeout_min, self._give_up, number)
+
+    def _give_up(self, number: int) -> None:
+        """End a request with an unknown outcome, unless it has ended, or its receiver leads again."""
+        if number not in self._awaited:
+            return
+        receiver, reply = self._awaited[number]
+        if receiver != self._core.leader_id:
+            del self._awaited[number]
+            reply.cancel()
 
     def error_for_failure(self, failure: Failure) -> ConsensusError:
         """Return the caller's error for a failed request: ``OutcomeUnknown``, unless it certainly had no effect."""
