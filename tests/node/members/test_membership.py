@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, parts, propose_all
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, log_lines, parts, propose_all
 from zlayer_consensus.errors import (
     InvalidMessage,
     MembershipRefused,
@@ -199,6 +199,42 @@ class MembershipTests(NodeTestCase):
         self.assertNoResult(stopped)
         self.cluster.network.heal()
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
+
+    def learner(self) -> ConsensusNode:
+        """Return a learner that has the whole log."""
+        node = self.blank()
+        self.cluster.result(self.leader.add_learner(node.node_id, node.peer_address))
+        self.cluster.settle()
+        return node
+
+    def test_learner_removed_while_it_was_down_stops_when_it_is_started_again(self) -> None:
+        node_id = self.learner().node_id
+        self.cluster.crash(node_id)
+        self.cluster.result(self.leader.remove_member(node_id))
+        self.cluster.run(10.0)
+
+        lines = log_lines(self)
+        again = self.cluster.make(node_id)
+        self.assertIsInstance(self.cluster.result(again.when_stopped()), NodeRemoved)
+        self.assertNotIn("quorum", "".join(lines))
+
+    def test_learner_removed_while_isolated_stops_when_it_reconnects(self) -> None:
+        node = self.learner()
+        self.cluster.isolate(node)
+        stopped = node.when_stopped()
+        self.cluster.result(self.leader.remove_member(node.node_id))
+        self.cluster.run(60.0, step=0.1)
+        self.assertNoResult(stopped)
+
+        self.cluster.network.heal()
+        self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
+
+    def test_learner_without_a_leader_keeps_running_if_it_was_not_removed(self) -> None:
+        node = self.learner()
+        self.cluster.crash(self.leader.node_id)
+        self.cluster.crash(self.follower.node_id)
+        self.cluster.run(60.0, step=0.1)
+        self.assertNoResult(node.when_stopped())
 
     def test_removed_node_refuses_to_start(self) -> None:
         """A node whose own snapshot records its removal fails to start, even if no peer reports it (H-47)."""
