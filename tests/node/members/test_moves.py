@@ -10,7 +10,7 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts
 from zlayer_consensus.errors import NotLeader
 from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
@@ -228,6 +228,25 @@ class OneMovedTests(MoveTestCase):
         self.cluster.dead.append(self.cluster.nodes.pop(moved))
         self.start(moved, [])
         self.until_logged(**{f"_{moved}": "new:7000"})
+
+    def test_leader_asks_at_the_planned_address_and_then_at_the_former_one(self) -> None:
+        """The order must not depend on the hashes of the addresses, or a seed would not reproduce a run."""
+        leader = self.cluster.leader()
+        node_id = self.victim()
+        former = self.cluster.address(node_id)
+        asked: list[str] = []
+
+        async def responds_at(_member: Member, address: str) -> bool:
+            asked.append(address)
+            return True
+
+        self.patch(parts(leader).admin, "_responds_at", responds_at)
+        for number in range(20):
+            planned = f"planned{number}:7000"
+            self.cluster.result(leader.move_member(node_id, planned, force=True))
+            asked.clear()
+            self.cluster.result(Deferred.fromCoroutine(parts(leader).admin.correct_address(node_id, "other:7000")))
+            self.assertEqual(asked, [planned, former])
 
     def test_member_is_found_when_it_moves_back_to_former_address(self) -> None:
         moved = self.victim()

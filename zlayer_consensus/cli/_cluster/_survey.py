@@ -80,7 +80,7 @@ async def query_members(client: ClusterClient, remote: Remote) -> list[Response]
             break
         asked = [Deferred.fromCoroutine(ask(address)) for address in sorted(unknown)]
         responses |= {each.address: each for each in await gatherResults(asked, consumeErrors=True)}
-    responses |= {address: Response(address) for address in named - responses.keys()}
+    responses |= {address: Response(address) for address in sorted(named - responses.keys())}
     best = best_informed(responses.values())
     if best is not None and best.members:
         asked_one = next(each for each in responses.values() if each.status is best)

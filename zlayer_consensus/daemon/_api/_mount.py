@@ -27,7 +27,7 @@ class MountedResource(Resource):
         super().__init__()
         self.target = target
         self._errors = errors
-        self._unfinished: set[Any] = set()
+        self._unfinished: dict[Any, None] = {}
 
     def getChildWithDefault(self, path: bytes, request: Any) -> IResource:
         """Return the target, which gets the whole path below this resource."""
@@ -35,8 +35,8 @@ class MountedResource(Resource):
         for name, value in BROWSER_HEADERS.items():
             request.setHeader(name, value)
         request.processingFailed = partial(self._failed, request)
-        self._unfinished.add(request)
-        request.notifyFinish().addBoth(lambda _: self._unfinished.discard(request))
+        self._unfinished[request] = None
+        request.notifyFinish().addBoth(lambda _: self._unfinished.pop(request, None))
         return self.target
 
     def render(self, request: Any) -> bytes:

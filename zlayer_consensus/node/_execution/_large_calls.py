@@ -111,7 +111,7 @@ class _ConversionBacklog(Backlog[_Conversion]):
         else:
             self.batch_size = _BATCH_CALLS
 
-        for step in {each.step for each in done}:
+        for step in dict.fromkeys([each.step for each in done]):
             mean_seconds = fmean([each.seconds for each in done if each.step == step])
             self.measured(step, mean_seconds + extra_seconds / len(done), self._clock.seconds())
         self.check()

@@ -322,8 +322,9 @@ class Admin(Part):
         """
         member = self._member(node_id)
         if peer_address != member.peer_address:
-            former_address = member.former_address if member.planned else ""
-            addresses = {member.peer_address, former_address} - {""}
+            addresses = [member.peer_address]
+            if member.planned and member.former_address not in ("", member.peer_address):
+                addresses.append(member.former_address)
             if peer_address in addresses:
                 return
             responses = [await self._responds_at(member, address) for address in addresses]

@@ -459,7 +459,7 @@ class SetField(_Table):
 
     def symmetric_difference_update(self, other: Iterable[Any], /) -> None:
         """Remove the members of another that this set has, and add the rest."""
-        for member in set(other):
+        for member in dict.fromkeys(other):
             if member in self:
                 self.discard(member)
             else:
