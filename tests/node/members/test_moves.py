@@ -203,6 +203,28 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(10.0)
         self.assertEqual(sought, {f"node-{known.node_id}"})
 
+    def test_node_expects_no_other_name_at_the_join_address_of_a_removed_member(self) -> None:
+        """With TLS, the handshake would fail, and the removed member would warn of a revoked certificate."""
+        removed = self.cluster.leader()
+        new = self.cluster.make(4)
+        joined = new.join([removed.peer_address])
+        self.cluster.result(removed.add_voter(4, new.peer_address))
+        self.cluster.result(joined)
+
+        expected: set[str] = set()
+        network = self.cluster.network.endpoint(new.peer_address)
+        call = network.call
+
+        def note(address: str, envelope: Envelope, request: RpcRequest, *rest: Any) -> Deferred[RpcReply]:
+            if address == removed.peer_address:
+                expected.add(envelope.target_name)
+            return call(address, envelope, request, *rest)
+
+        self.patch(network, "call", note)
+        self.cluster.result(removed.remove_member(removed.node_id))
+        self.cluster.run(10.0)
+        self.assertEqual(expected - {f"node-{removed.node_id}"}, {""})
+
     def test_recorded_address_is_kept_while_member_still_responds_there(self) -> None:
         """A second address in the configured lists may be a copy of the member, or another interface of its machine."""
         node_id = self.victim()

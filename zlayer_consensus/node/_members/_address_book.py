@@ -331,8 +331,15 @@ class AddressBook(Part):
             raise MembershipRefused("unreachable", f"node {node_id} does not respond at {address}: {reason}") from error
 
     def _is_hint_for_another(self, address: str, name: str) -> bool:
-        """Return whether the hints have this address, but not for the member called ``name``."""
-        return self._named_hints.get(name) != address and address in self._named_hints.values()
+        """Return whether the hints have this address, and nothing says that it is that of the member ``name``."""
+        if self._named_hints.get(name) == address:
+            return False
+        if address in self._named_hints.values():
+            return True
+
+        members = self._core.membership.members.values()
+        is_logged = any(member.name == name and member.peer_address == address for member in members)
+        return address in self._unnamed_hints and not is_logged
 
     # The search for members that have moved.
 
