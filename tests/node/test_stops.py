@@ -12,7 +12,7 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, envelope_from, parts, propose_all
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, envelope_from, log_lines, parts, propose_all
 from zlayer_consensus.errors import (
     ApplyFailed,
     ConsensusError,
@@ -494,6 +494,21 @@ class StopTests(SynchronousTestCase):
                 _ = each.shutdown()
             cluster.result(stopped, seconds=7.0)
             self.assertLess(cluster.clock.seconds() - started, leader._node.config.election_timeout_max / 2, steps)
+
+    def test_leader_that_has_stepped_down_does_not_say_that_it_still_leads(self) -> None:
+        cluster = NodeCluster(self)
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.settle()
+        lines = log_lines(self)
+
+        stopped = leader.shutdown()
+        cluster.step = 0.0005
+        cluster.until(lambda: not leader.is_leader)
+        cluster.isolate(leader)
+        cluster.step = 0.01
+        cluster.result(stopped)
+        self.assertIn("has stepped down, and stops", "".join(lines))
+        self.assertNotIn("still leads", "".join(lines))
 
     def test_shutdown_completes_even_if_no_member_can_take_over(self) -> None:
         cluster = NodeCluster(self)

@@ -134,7 +134,8 @@ class MemberCalls:
 
         :param member: the voter's id or name.
         :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.
-        :raises TransferFailed: if the voter did not take over. The old leader continues.
+        :raises TransferFailed: if the voter did not take over in time. The old leader may still lead, or may have
+            stepped down; then any voter can be the next leader, also this one.
         """
         return self._administer("transfer_leadership", member, timeout=timeout)
 
