@@ -107,7 +107,7 @@ class DescribeDifferenceTests(SynchronousTestCase):
 
     def test_lagging_member_is_compared_with_older_digest_of_leader(self) -> None:
         reports = {1: report((64, b"a"), (128, b"b")), 2: report((128, b"b")), 3: report((64, b"x"))}
-        expected = "node 1 differs from node 3 after entry 64 (digests: 61 at node 1, 78 at node 3)"  # a and x in hex
+        expected = "node 1 and node 3 have 2 different digests after entry 64 (digests: 61 at node 1, 78 at node 3)"
         self.assertEqual(describe_difference(1, reports), expected)
 
     def test_members_that_differ_from_each_other_are_not_described_as_one_side(self) -> None:
@@ -248,7 +248,7 @@ class ComparisonTests(DigestCase):
         wrong.machine.total += 1
         self.work()
         self.compare()
-        self.assertIn("differs from", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
+        self.assertIn("have 2 different digests", self.leader.metrics().digest.alarm)  # type: ignore[union-attr]
         self.assertFalse(wrong.metrics().stopped)
         self.cluster.network.heal()
         self.compare()
@@ -405,7 +405,7 @@ class TwoNodesTests(DigestCase):
         self.work()
         self.compare()
         digest: Any = self.leader.metrics().digest
-        self.assertIn("node-1 differs from node-2", digest.alarm)
+        self.assertIn("node-1 and node-2 have 2 different digests", digest.alarm)
         self.assertEqual(len(self.critical_lines), 1)
         self.assertEqual([node.metrics().stopped for node in self.cluster.nodes.values()], [False, False])
         self.follower.machine.total -= 1

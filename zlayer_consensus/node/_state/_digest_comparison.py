@@ -152,5 +152,8 @@ def _describe_groups(groups: list[_Group], index: int) -> str:
         return f"{' and '.join(everyone)} have {len(groups)} different digests after entry {index}"
 
     minority, majority = groups
+    if len(minority.names) == len(majority.names):  # nothing shows which side is wrong
+        return f"{' and '.join(minority.names + majority.names)} have 2 different digests after entry {index}"
+
     verb = "differs" if len(minority.names) == 1 else "differ"
     return f"{' and '.join(minority.names)} {verb} from {' and '.join(majority.names)} after entry {index}"
