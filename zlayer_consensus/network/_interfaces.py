@@ -162,7 +162,9 @@ class INetwork(Interface):
         """Send one request to a peer; the Deferred fires with the reply or an error.
 
         The method never raises, and returns before any service handles the request. Envelope and request arrive
-        unchanged, at most once for each call: a transport does not send a request again.
+        unchanged. A transport sends each request at most once, and never again after a failure. It need not detect
+        copies that something else on the way makes, such as a proxy: a request that arrives twice does no harm, because
+        the leader executes a forwarded request only once. But the caller may then get an unknown outcome.
 
         Calls are independent of each other. Requests and replies may arrive in any order. An unresponsive peer does not
         delay calls to other peers. Votes, heartbeats and other small requests do not wait for appends, and appends do
