@@ -13,10 +13,12 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.real_nodes.forked_cluster import ForkedNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.real_nodes.single_node import Node
 from tests.kits.storage.real_disk import mount
@@ -332,6 +334,38 @@ class ProcessTests(SynchronousTestCase):
             time.sleep(0.05)
         self.assertFalse((node.directory / "twistd.pid").exists())
         self.assertIn("stopping", (node.directory / "twistd.log").read_text(encoding="utf-8"))
+
+    def wait_until(self, condition: Callable[[], bool]) -> None:
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while not condition():
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.02)
+
+    @pytest.mark.slow
+    def test_sigusr1_rotates_the_log_file_and_reopens_one_that_was_moved(self) -> None:
+        node = self.node()
+        log = node.directory / "node.log"
+        arguments = ["-n", "--logfile", "node.log", "zconsensus", "--config", "node.toml"]
+        process = ForkedNode(str(node.directory), arguments, str(node.output), str(node.errors))
+        with node.running(process=process):
+            process.send_signal(signal.SIGUSR1)
+            self.wait_until(lambda: (node.directory / "node.log.1").exists() and log.exists())
+
+            log.rename(node.directory / "moved")  # as logrotate does
+            process.send_signal(signal.SIGUSR1)
+            self.wait_until(log.exists)
+            self.assertEqual(node.get("/ready")[0], 200)
+
+        self.assertIn("node 1 started", (node.directory / "node.log.1").read_text(encoding="utf-8"))
+        self.assertIn("stopping", log.read_text(encoding="utf-8"))
+
+    @pytest.mark.slow
+    def test_sigusr1_does_not_end_a_node_that_logs_to_standard_output(self) -> None:
+        node = self.node()
+        with node.running() as process:
+            process.send_signal(signal.SIGUSR1)
+            self.assertEqual(node.get("/ready")[0], 200)
+        self.assertIn("stopping", node.output.read_text())
 
     def test_messages_below_log_level_are_not_printed(self) -> None:
         node = self.node()

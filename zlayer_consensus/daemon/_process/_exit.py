@@ -38,6 +38,8 @@ def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
     SIGHUP means that the terminal was closed, and by default it kills the process immediately. A daemonised process has
     no terminal: there the signal comes from log rotation or a reload request, and is ignored so that it cannot take
     down a node. ``nohup`` is respected too.
+
+    SIGUSR1 asks twistd to rotate its log. It must not kill the process either, even if there is no log file.
     """
     stop = reactor.stop
 
@@ -47,10 +49,17 @@ def stop_on_signals(reactor: Any, daemonised: bool = False) -> None:
 
     reactor.stop = stop_once  # which Twisted's signal handlers call
     reactor.callWhenRunning(_reset_signals_in_children, reactor)  # twistd forks before that, to daemonise
+    if signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL:
+        signal.signal(signal.SIGUSR1, ignore_signal)
+
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:  # as under nohup
         return
     # Use Twisted's SIGTERM handler: after the shutdown, the received signal terminates the process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN if daemonised else reactor.sigTerm)
+
+
+def ignore_signal(_number: int, _frame: object) -> None:
+    """Do nothing. Unlike ``SIG_IGN``, this is not inherited by the programs that the application starts."""
 
 
 def _reset_signals_in_children(reactor: Any) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import signal
 import sys
 from collections.abc import Mapping, MutableMapping
 from datetime import UTC, datetime
@@ -31,6 +32,7 @@ from twisted.python.reflect import safe_str
 
 from ..._config.tables import LogConfig
 from ..._util.text import safe_text
+from ._exit import ignore_signal
 from ._log_writer import BackgroundWriter
 
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
@@ -94,15 +96,12 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
     if twistd is None or twistd.get("logger") or twistd.get("syslog"):
         return None
     name = twistd.get("logfile")
-    file: Any
     if _to_stdout(twistd):
-        file = sys.stdout
-    elif name == "-":
+        return _observer(config, reactor, sys.stdout)
+    if name == "-":
         # twistd reports this error itself.
         return None
-    else:
-        file = LogFile.fromFullPath(name or "twistd.log")
-    return _observer(config, reactor, file)
+    return _observer(config, reactor, LogFile.fromFullPath(name or "twistd.log"))
 
 
 def set_up_twist(twist: MutableMapping[str, Any], config: LogConfig, reactor: Any) -> dict[str, Any]:
@@ -123,8 +122,27 @@ def _observer(config: LogConfig, reactor: Any, file: Any) -> ILogObserver:
     show = as_json if config.format == "json" else as_text
     writer: Any = BackgroundWriter(file, show)
     reactor.addSystemEventTrigger("after", "shutdown", writer.drain)
+    if isinstance(file, LogFile):
+        _rotate_on_signal(reactor, writer, file)
     observer: ILogObserver = FilteringLogObserver(FileLogObserver(writer, show), [level_filter(config.level)])
     return observer
+
+
+def _rotate_on_signal(reactor: Any, writer: BackgroundWriter, file: LogFile) -> None:
+    """Rotate the log file on SIGUSR1, as twistd does with its own observer, unless the application uses that signal."""
+
+    def rotate() -> None:
+        if os.path.isfile(file.path):  # a device, such as /dev/null, must not be renamed
+            file.rotate()
+        elif not os.path.exists(file.path) and os.access(file.directory, os.W_OK):  # logrotate has moved it
+            file.reopen()
+
+    def on_signal(_number: int, _frame: object) -> None:
+        # The signal may have interrupted code that holds the writer's lock.
+        reactor.callFromThread(writer.call_between_lines, rotate)
+
+    if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, ignore_signal):
+        signal.signal(signal.SIGUSR1, on_signal)
 
 
 def shows_on_stderr(twistd: Mapping[str, Any] | None) -> bool:

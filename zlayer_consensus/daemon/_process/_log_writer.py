@@ -48,6 +48,7 @@ class BackgroundWriter:
         self._size = 0
         self._dropped = 0
         self._is_writing = False
+        self._before_next_line: Callable[[], object] | None = None
         self._thread: Thread | None = None
 
     def write(self, text: str) -> None:
@@ -69,6 +70,12 @@ class BackgroundWriter:
         except RuntimeError:  # the interpreter is exiting: no new threads, and no event loop to block
             self._run()
 
+    def call_between_lines(self, function: Callable[[], object]) -> None:
+        """Call a function soon in the writing thread, where it may block, and may close and reopen the file."""
+        with self._lock:
+            self._before_next_line = function
+        self.write("")  # this starts the thread
+
     def flush(self) -> None:
         """Do nothing: each line is written as soon as possible."""
 
@@ -88,6 +95,12 @@ class BackgroundWriter:
                 self._size -= len(text)
                 dropped = self._dropped
                 self._dropped = 0
+                function = self._before_next_line
+                self._before_next_line = None
+
+            if function is not None:
+                with suppress(OSError):  # if the file is unusable now, the next write fails, and is counted
+                    function()
 
             try:
                 if dropped:
