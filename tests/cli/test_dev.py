@@ -126,3 +126,11 @@ def test_nodes_end_when_the_command_is_killed_and_the_next_run_has_their_data(pr
         dev.until(_READY)
         assert dev.add() == 2
     assert (dev.process.returncode, sorted(os.listdir(project / "kept"))) == (0, ["node-1", "node-2", "node-3"])
+
+
+def test_legacy_log_messages_of_the_application_are_shown_but_not_those_about_ports(project: Path) -> None:
+    (project / "steps.py").write_text("from twisted.python import log\nlog.msg('one step at a time')\nSTEP = 1")
+    with running(project) as dev:
+        output = dev.until(_READY)
+    assert "one step at a time" in output
+    assert "starting on" not in output

@@ -33,6 +33,13 @@ class LogLevelTests(SynchronousTestCase):
     def test_info_events_of_the_application_are_kept(self) -> None:
         self.assertTrue(self.passes("info", LogLevel.info, Logger("shop.app").namespace))
 
+    def test_messages_of_the_legacy_log_are_kept(self) -> None:
+        events: list[Any] = []
+        observer: Any = events.append
+        legacy.LogPublisher(publishPublisher=LogPublisher(observer)).msg("an order has arrived")
+        self.assertIsNot(level_filter("info")(events[0]), PredicateResult.no)
+        self.assertIs(level_filter("warn")(events[0]), PredicateResult.no)
+
 
 class HostileTextTests(SynchronousTestCase):
     """An exception often repeats what a client has sent."""

@@ -38,17 +38,17 @@ from ._log_writer import BackgroundWriter
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
 """What ``twisted.python.log`` adds to its events. It repeats the text and the other fields."""
 
-# At "info", Twisted logs sockets and factories, which only help when debugging.
-_VERBOSE_NAMESPACES = ("twisted", "log_legacy")
-
 
 def level_filter(level: str) -> LogLevelFilterPredicate:
-    """Return a filter for events of ``level`` and above. At "info", Twisted's own events need "warn"."""
+    """Return a filter for events of ``level`` and above. At "info", Twisted's own events need "warn".
+
+    Those are about connections and factories, and only help when debugging. Events of ``twisted.python.log`` do not say
+    where they come from, and may be the application's. So they pass, including Twisted's few lines about its ports.
+    """
     least = LogLevel.levelWithName(level)
     predicate = LogLevelFilterPredicate(defaultLogLevel=least)
     if least is LogLevel.info:
-        for namespace in _VERBOSE_NAMESPACES:
-            predicate.setLogLevelForNamespace(namespace, LogLevel.warn)
+        predicate.setLogLevelForNamespace("twisted", LogLevel.warn)
     return predicate
 
 
