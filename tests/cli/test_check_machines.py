@@ -15,7 +15,7 @@ from click.testing import Result
 from tests.kits.applications import library
 from tests.kits.cli import flip, records, segments
 from tests.kits.examples import example
-from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
+from tests.kits.simulated_nodes.real_files import LibraryTestCase, RealFilesCluster, release
 from zlayer_consensus.daemon.service import Options
 
 
@@ -71,6 +71,35 @@ class FailingEntryTests(CheckTestCase):
         ):
             self.assertIn("a side effect", found.stderr)
             self.assertTrue([json.loads(line) for line in found.stdout.splitlines()])
+
+
+class NeedsSetupTests(CheckTestCase):
+    """``apply`` works only after the application's ``setup``, which no command calls."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.start(snapshot_policy="never")
+        self.lend(3)
+        self.file = self.backup()
+
+    def test_restore_with_and_without_the_application_names_a_way_that_works(self) -> None:
+        arguments = ("restore", self.file, "--out", self.root / "new", "--yes")
+        way = "restore with --member instead of --node, and without --application"
+        with_it = self.run_program(*arguments, "--node", "a", "--application", release("needs_setup"), exit_code=9)
+        self.assertIn(way, with_it.stderr)
+        self.assertIn(way, self.run_program(*arguments, "--node", "a", exit_code=2).stderr)
+
+        self.run_program(*arguments, "--member", "1=node1:7000,client1:8000")
+        self.patch(library, "PREPARED", ["as by setup"])
+        cluster = RealFilesCluster(self, self.root / "new", library.needs_setup)
+        node = cluster.make(1)
+        cluster.leader()
+        self.assertEqual(cluster.result(node.propose(library.Lend("another", "bob"))), 4)
+
+    def test_checks_say_that_setup_was_not_called(self) -> None:
+        self.assertIn("setup was not called", self.check_node("needs_setup")[1])
+        failed = self.run_program("check", release("needs_setup"), self.file, exit_code=9)
+        self.assertIn("setup was not called", failed.stderr)
 
 
 class DigestTests(CheckTestCase):

@@ -135,3 +135,16 @@ tally, waits_in_restore, waits_in_on_version, fails_in_restore = (
     zc.Application(each, name="library", types=TYPES)
     for each in (Tally, _WaitsInRestore, _WaitsInOnVersion, _FailsInRestore)
 )
+
+
+PREPARED: list[object] = []
+"""What the ``setup`` of ``needs_setup`` has prepared."""
+
+
+def _after_setup(library: Library, command: Lend | Return, context: ApplyContext) -> int:
+    if not PREPARED:
+        raise LookupError("setup has not run")
+    return apply(library, command, context)
+
+
+needs_setup = _release(_after_setup).replace(setup=PREPARED.append)
