@@ -56,6 +56,19 @@ class FailingEntryTests(CheckTestCase):
         self.assertIn("KeyError", self.run_program("check", release("buggy"), backup, exit_code=9).stderr)
         self.assertIn("were replayed", self.run_program("check", release("good"), backup).stdout)
 
+    def test_checks_print_no_control_characters_of_an_exception(self) -> None:
+        def fail(_context: object) -> None:
+            raise ValueError("what a client has sent: \x1b[2J\x9b\r")
+
+        backup = self.backup()
+        library.CALLS.append(fail)
+        for output in (
+            self.check_node("good")[1],
+            self.run_program("check", release("good"), backup, exit_code=9).output,
+        ):
+            self.assertIn("what a client has sent", output)
+            self.assertTrue(output.replace("\n", "").isprintable(), output)
+
     def test_restore_writes_nothing_unless_before_drops_that_entry(self) -> None:
         backup = self.backup()
         self.restore(backup, "buggy", exit_code=9)

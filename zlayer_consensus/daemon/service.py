@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 from twisted.application.service import IService
 from twisted.python import usage
 
+from .._util.text import safe_text
 from .._util.version import VERSION
 from ..errors import ConfigError, ExitCode, StorageError
 
@@ -141,12 +142,12 @@ class Options(usage.Options):
                 print_error(f"warning: {line}")
 
         for line in found.calls:
-            print(f"changed: {line}")
+            print(safe_text(f"changed: {line}"))
         if found.migrations:
             print(f"pending migrations: {', '.join(found.migrations)}; on a copy they took {found.seconds:.1f} s")
         for line in (found.replay, *ignored):
             if line:
-                print(line)
+                print(safe_text(line))
         overrides = config.sources.overrides()
         if overrides:
             print(f"the environment sets {overrides}")

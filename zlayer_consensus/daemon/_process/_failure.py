@@ -39,7 +39,7 @@ def print_error(line: str) -> None:
     """
     if sys.__stderr__ is not None:
         writer = BackgroundWriter(sys.__stderr__)
-        writer.write(f"zconsensus: {line}\n")
+        writer.write(f"zconsensus: {safe_text(line)}\n")
         writer.drain()
 
 
