@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -171,6 +172,19 @@ class DumpTests(CliTestCase):
             output = self.run_log("dump", self.data, "--payload", mode, "--color", "never").output
             self.assertNotIn("\x1b", output)
             self.assertEqual(5, len(output.splitlines()), output)
+
+    def test_what_the_application_prints_does_not_get_into_the_json(self) -> None:
+        make_log(self.data, 3)
+        module = "print('imported')\nfrom tests.cli.log._helpers import orders\n"
+        (self.root / "talkative.py").write_text(module, encoding="utf-8")
+        self.patch(sys, "path", [str(self.root), *sys.path])
+        self.patch(sys, "dont_write_bytecode", True)  # the commands must change no file
+
+        for command in (("dump", self.data), ("diff", self.data, self.data)):
+            found = self.run_log(*command, "--json", "--application", "talkative:orders")
+            del sys.modules["talkative"]
+            self.assertIn("imported", found.stderr)
+            self.assertTrue([json.loads(line) for line in found.stdout.splitlines()])
 
     def test_application_option_decodes_custom_commands(self) -> None:
         with log_in(self.data) as log:
