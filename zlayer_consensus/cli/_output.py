@@ -55,6 +55,8 @@ def size(count: int) -> str:
 
 def at_time(time_ms: int) -> str:
     """Return a time from the log in UTC, as text."""
+    if time_ms == 0:  # the first entry of a cluster, which no leader has appended
+        return "no time"
     if not 0 < time_ms <= _LAST_MS:
         return f"time {time_ms}"
     moment = datetime.fromtimestamp(time_ms // 1000, UTC)

@@ -1,4 +1,4 @@
-"""``zconsensus log dump``: print every record with its content."""
+"""``zconsensus log dump``: print every record and entry."""
 
 from __future__ import annotations
 

@@ -168,7 +168,10 @@ def _log(directory: DataDirectory, out: Output, index: LogIndex) -> StorageCorru
     out.text(f"{out.heading('log')}  {held}; ends in term {last.term}")
     out.text(f"  purged     up to {index.purged.index} (term {index.purged.term})")
     if oldest and newest:
-        out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
+        if oldest.time_ms:
+            out.text(f"  time       {at_time(oldest.time_ms)} to {at_time(newest.time_ms)}")
+        elif newest.time_ms:  # the first entry of a cluster has no time
+            out.text(f"  time       from the bootstrap to {at_time(newest.time_ms)}")
         out.text(f"  elapsed    {passed(newest.elapsed_ms)} since the cluster was bootstrapped")
     shown = ", ".join(f"{term} from {start}" for start, term in runs[-_RUNS_SHOWN:])
     if shown:

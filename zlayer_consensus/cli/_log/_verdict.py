@@ -174,4 +174,6 @@ def _start(verdict: Verdict) -> str:
         return "is refused"
     if verdict.opening == "unknown":
         return "also depends on its snapshots"
-    return "succeeds" if verdict.opening == "opens" else f"succeeds and {verdict.opening}"
+    if verdict.opening == "opens":
+        return "opens these files (the application was not tried)"
+    return f"{verdict.opening}, and opens these files (the application was not tried)"

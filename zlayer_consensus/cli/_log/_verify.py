@@ -71,9 +71,7 @@ class _Verification:
         if opening.exit_code is not ExitCode.OK:
             self._finding(opening)
         else:
-            self._good(
-                "opening", "wal", "the log would open" if self._directory.unseen_snapshots else "the node would start"
-            )
+            self._good("opening", "wal", "the log would open")
         intact = self._segments(self._parts(found))
         if found is not None and intact:
             with self._directory.purging(self._out.note):
