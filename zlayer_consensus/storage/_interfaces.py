@@ -259,6 +259,9 @@ class IStateVersions(Interface):
         returns a Deferred, or is a coroutine, the node applies nothing and starts no snapshot until that has ended.
         Heartbeats and stale reads go on.
 
+        If a subclass of :class:`FunctionStateMachine` has another initial state than the cluster has recorded, it is
+        given the recorded one, and the first call is repeated on that.
+
         :param context: the entry's index, its times, and the cluster's version.
         """
 

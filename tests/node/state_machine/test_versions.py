@@ -25,7 +25,7 @@ from zlayer_consensus.errors import (
     VersionTooOld,
     WrongApplication,
 )
-from zlayer_consensus.storage import ApplyContext, IStateMachine
+from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, IStateMachine, IStateVersions
 
 OPERATIONS = {"add": 1, "multiply": 2}
 
@@ -238,6 +238,25 @@ class DeclaredTypesTests(UpgradeTestCase):
         self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).peer_address))
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [first] * 4)
+
+    def test_on_version_takes_effect_on_recorded_initial_state_at_every_member(self) -> None:
+        @implementer(IStateVersions)
+        class Prepared(FunctionStateMachine):
+            def on_version(self, context: ApplyContext) -> None:
+                self.state["calls"] = [*self.state.get("calls", []), list(context)]
+
+        def release(seed: int) -> Application:
+            return Application(lambda: Prepared({"seed": seed}, lambda state, command: None))
+
+        members = [self.cluster.member(node_id) for node_id in (1, 2, 3)]
+        for node_id in (1, 2, 3):
+            self.install(release(node_id))
+            _ = self.cluster.make(node_id).bootstrap(members)
+        founder = self.cluster.leader()
+        self.cluster.settle()
+        expected = founder.machine.state
+        self.assertEqual((expected["seed"], [call[0] for call in expected["calls"]]), (founder.node_id, [1]))
+        self.assertEqual(self.cluster.states(), [expected] * 3)
 
     def test_initial_state_larger_than_one_entry_is_refused(self) -> None:
         self.install(function_application({"data": bytes(2 << 20)}, lambda state, command: None))

@@ -92,7 +92,8 @@ class Replica:
 
     def _on_version(self, context: ApplyContext) -> None:
         result_now(maybeDeferred(self.machine.on_version, context))
-        if self._ledger.sets_version(context):
+        is_repeated = context.index <= self.index  # on the initial state that the cluster has recorded
+        if self._ledger.sets_version(context) and not is_repeated:
             self._done(None, context, None)
 
     def _done(self, raw: bytes | None, context: ApplyContext, result: Any) -> None:
