@@ -10,7 +10,7 @@ from zope.interface import implementer
 
 from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survivors
 from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster
-from zlayer_consensus import ApplyContext, ConsensusNode, MemStateMachine, SnapshotRestored
+from zlayer_consensus import ApplyContext, ConsensusNode, FunctionStateMachine, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.storage import INewCluster
 
@@ -109,3 +109,29 @@ class NewClusterTests(SynchronousTestCase):
                 pass
 
         self.assertIn("on_new_cluster(context)", str(self.assertRaises(TypeError, MemStateMachine, Wrong())))
+
+
+class FunctionMachineTests(SynchronousTestCase):
+    def test_restored_cluster_does_not_issue_a_number_again(self) -> None:
+        def issue(state: dict[str, int], _command: None) -> int:
+            state["number"] += 1
+            return state["number"]
+
+        def skip(state: dict[str, int], context: ApplyContext) -> None:
+            state["number"] = max(state["number"], context.time_ms)
+
+        machine = FunctionStateMachine({"number": 0}, issue, on_new_cluster=skip)
+        cluster = DiskCluster(self, application=lambda: (machine.fresh(),))
+        leader = cluster.bootstrap(1, 2, 3)
+        self.assertEqual(cluster.result(leader.propose(None)), 1)
+        backup = back_up(cluster, leader)
+        self.assertEqual(cluster.result(leader.propose(None)), 2)
+
+        restore(cluster, backup, 1, 2, 3, time_ms=77)
+        nodes = [cluster.make(node_id) for node_id in (1, 2, 3)]
+        self.assertEqual([cluster.result(node.propose(None)) for node in nodes], [78, 79, 80])
+
+    def test_function_with_wrong_parameters_is_refused(self) -> None:
+        arguments: Any = {"on_new_cluster": lambda state: None}
+        error = self.assertRaises(TypeError, FunctionStateMachine, {}, lambda state, command: None, **arguments)
+        self.assertIn("on_new_cluster must be a function of (state, context)", str(error))

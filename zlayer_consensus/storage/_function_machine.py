@@ -12,7 +12,7 @@ from zope.interface import alsoProvides, implementer
 from .._encoding.shapes import Shape
 from .._encoding.typed import Capture, StateCodec, check_class_attributes, is_class_type
 from .._util.functions import check_function, signature_of
-from ._interfaces import ApplyContext, IStateMachine, IStateTimers
+from ._interfaces import ApplyContext, INewCluster, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
@@ -36,6 +36,8 @@ class FunctionStateMachine:
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
         machine provides :class:`~zlayer_consensus.storage.IStateTimers`, which documents the rules.
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
+    :param on_new_cluster: ``on_new_cluster(state, context)`` changes the state at the first entry of a cluster that was
+        restored; see :ref:`new-cluster`. With it, the machine provides :class:`~zlayer_consensus.storage.INewCluster`.
     :raises TypeError: if an argument is unsuitable. Also if a class in the state's type has a list, dict or set
         without an annotation, such as ``jobs = []``, which would not be saved. A name in capitals is a constant.
     :raises ConversionError: if the initial state does not match its type.
@@ -49,6 +51,7 @@ class FunctionStateMachine:
         state_type: Any = None,
         next_timer: Callable[[Any], int | None] | None = None,
         on_timer: Callable[[Any, ApplyContext], object] | None = None,
+        on_new_cluster: Callable[[Any, ApplyContext], object] | None = None,
     ) -> None:
         if isinstance(initial_state, type):
             raise TypeError(f"the initial state is the class {initial_state.__qualname__}; give an instance")
@@ -64,6 +67,8 @@ class FunctionStateMachine:
         self._named = {"state_type": state_type}
         if next_timer is not None or on_timer is not None:
             self._add_timers(next_timer, on_timer)
+        if on_new_cluster is not None:
+            self._add_on_new_cluster(on_new_cluster)
 
         self._codec = _state_codec(initial_state, state_type)
         check_class_attributes(self._codec.form, application=(apply, type(initial_state)))
@@ -87,6 +92,12 @@ class FunctionStateMachine:
         self.next_timer: Callable[[], int | None] = lambda: next_timer(self.state)
         self.on_timer: Callable[[ApplyContext], Any] = lambda context: on_timer(self.state, context)
         alsoProvides(self, IStateTimers)
+
+    def _add_on_new_cluster(self, on_new_cluster: Any) -> None:
+        check_function("on_new_cluster", on_new_cluster, "state", "context")
+        self._named |= {"on_new_cluster": on_new_cluster}
+        self.on_new_cluster: Callable[[ApplyContext], Any] = lambda context: on_new_cluster(self.state, context)
+        alsoProvides(self, INewCluster)
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
         """Call the function with the state, ``command`` and, if it takes that, ``context``; return its result."""

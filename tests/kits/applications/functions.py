@@ -8,7 +8,7 @@ from zlayer_consensus import Application
 from zlayer_consensus._encoding.raft_types import RaftTypes, Request, Response, State
 from zlayer_consensus.storage import FunctionStateMachine
 
-_OF_MACHINE = ("state_type", "next_timer", "on_timer")
+_OF_MACHINE = ("state_type", "next_timer", "on_timer", "on_new_cluster")
 
 
 def function_application(
