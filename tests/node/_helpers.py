@@ -50,15 +50,34 @@ class UpgradeTestCase(SynchronousTestCase):
 
     def replace(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
         """Shut a node down, and start this application on its data."""
+        node = self._restart(node_id, application, **settings)
+        self.cluster.leader()
+        return node
+
+    def replace_all(self, application: Application) -> None:
+        """Replace the application of all nodes at once, and wait until they have applied the same entries."""
+        for node_id in list(self.cluster.nodes):
+            self._restart(node_id, application)
+        self.cluster.leader()
+        self.cluster.settle()
+
+    def _restart(self, node_id: int, application: Application, **settings: Any) -> ConsensusNode:
         if node_id in self.cluster.nodes:
             self.cluster.result(self.cluster.nodes[node_id].shutdown())
             self.cluster.crash(node_id)
         old: Any = next(node for node in reversed(self.cluster.dead) if node.node_id == node_id)
         self.install(application)
         log = self.cluster.logs[node_id].reopened()
-        node = self.cluster.make(node_id, log, old._runtime.store.reopened(application.make_machine()), **settings)
-        self.cluster.leader()
-        return node
+        return self.cluster.make(node_id, log, old._runtime.store.reopened(application.make_machine()), **settings)
+
+    def bootstrap_without_election(self, *ids: int) -> None:
+        """Bootstrap a cluster whose nodes do not hold an election before they are restarted."""
+        members = [self.cluster.member(node_id) for node_id in ids]
+        patient = {"election_timeout_min_ms": 20_000, "election_timeout_max_ms": 30_000}
+        for node_id in ids:
+            _ = self.cluster.make(node_id, **patient).bootstrap(members).addErrback(lambda _stopped: None)
+        self.cluster.until(lambda: all(node.metrics().last.index == 1 for node in self.cluster.nodes.values()))
+        self.cluster.run(0.1)
 
     def refusal(self, node_id: int, application: Application, kind: type[Exception]) -> Any:
         """Start an application, and return why it stops: at once, or when it learns what is committed."""

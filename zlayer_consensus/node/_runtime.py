@@ -24,6 +24,7 @@ from ..raft import ConsensusConfig, Membership, RaftCore
 from ..status import Status
 from ..storage import ILogStore, IStateMachineStore, IWorkingDirectory, check_pair, verify_machine
 from ._application._application import Application
+from ._application._previous import IMigrates
 from ._base._checked import checked
 from ._base._context import ChunkSizes, NodeContext
 from ._base._events import RecentEvents
@@ -76,13 +77,18 @@ class Runtime:
         make_worker: Callable[[str], Worker] | None,
     ) -> None:
         self.me = me
-        self.application = application
-        self.types = application.types
-
         self.machine = verify_machine(state_machine.machine)
         check_pair(log_store, state_machine)
         declaration = declaration_of(application, self.machine)
         declaration.check_config(config)
+        if IMigrates.providedBy(self.machine):
+            migrating = IMigrates(self.machine)
+            application = application.replace(
+                query=migrating.adapt_query(application.query),
+                check_command=migrating.adapt_check(application.check_command),
+            )
+        self.application = application
+        self.types = application.types
         give_threads(self.machine, clock)
 
         # With the clock of a test or a simulation, the results must not depend on real processor time.
@@ -175,7 +181,7 @@ class Runtime:
             now=node.clock.seconds(),
             levels=node.declaration.levels,
             schema=node.declaration.schema,
-            initial_state=node.declaration.initial_state,
+            initial_state=node.declaration.initial_state_at,
         )
         node.declaration.check_cluster(core.settled_membership)
         if me.node_id in core.committed_membership.tombstones:

@@ -52,11 +52,19 @@ def become_leader(s: State) -> None:
     sync_peers(s)
     send_round(s, s.leader)
 
-    if s.initial_state and s.log.last == _BOOTSTRAP:
-        first_entry = NewEntry(s.initial_state, EntryKind.INITIAL)
+    initial_state = _initial_state(s) if s.log.last == _BOOTSTRAP else b""
+    if initial_state:
+        first_entry = NewEntry(initial_state, EntryKind.INITIAL)
     else:
         first_entry = NewEntry(b"", EntryKind.NOOP)
     append_local(s, [first_entry], 0)
+
+
+def _initial_state(s: State) -> bytes:
+    """Return the initial state for the cluster's version. This member may have been upgraded since the bootstrap."""
+    if callable(s.initial_state):
+        return s.initial_state(s.membership.levels.application)
+    return s.initial_state
 
 
 def tick_leader(s: State, leader: LeaderState) -> None:

@@ -55,7 +55,7 @@ class FunctionStateMachine:
     ) -> None:
         if isinstance(initial_state, type):
             raise TypeError(f"the initial state is the class {initial_state.__qualname__}; give an instance")
-        if isinstance(initial_state, _IMMUTABLE):
+        if not self.can_be_state(initial_state):
             raise TypeError(
                 f"apply changes the state in place, and {type(initial_state).__qualname__} cannot be changed: "
                 "wrap it in a dict, a list or a class"
@@ -63,6 +63,11 @@ class FunctionStateMachine:
 
         self._takes_context = _takes_context(apply)
         self._function = apply
+        self.module_name: str = getattr(getattr(apply, "func", apply), "__module__", None) or ""
+        """The module that defines ``apply``, or the function in that ``partial``.
+
+        :meta private:
+        """
         self._arguments = (copy.deepcopy(initial_state), apply)
         self._named = {"state_type": state_type}
         if next_timer is not None or on_timer is not None:
@@ -84,6 +89,14 @@ class FunctionStateMachine:
     def __init_subclass__(cls) -> None:
         if "snapshot" in vars(cls):
             raise TypeError(f"a node would never call {cls.__qualname__}.snapshot; implement IStateMachine instead")
+
+    @staticmethod
+    def can_be_state(value: object) -> bool:
+        """Return whether ``apply`` could change a value in place.
+
+        :meta private:
+        """
+        return not isinstance(value, _IMMUTABLE)
 
     def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
         check_function("next_timer", next_timer, "state")

@@ -15,9 +15,13 @@ from ..._encoding.raft_types import (
     declare_raft_types,
     description_of,
 )
+from ..._encoding.refusals import note_copy
+from ..._encoding.shapes import changes as changes_of_shape
 from ..._util.addresses import name_rule
 from ..._util.functions import check_function
-from ...storage import IStateMachine, verify_machine
+from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, verify_machine
+from ._previous import MigratingMachine
+from ._previous_calls import Stage
 
 if TYPE_CHECKING:
     from twisted.web.resource import IResource
@@ -31,13 +35,14 @@ if TYPE_CHECKING:
 __all__ = ["Application"]
 
 _Class = TypeVar("_Class", bound=Describable)
-_FROM_CLASS = ("name", "version", "types", "query", "frees_space", "command_version")
+_FROM_CLASS = ("name", "version", "types", "query", "frees_space", "command_version", "previous", "migrate")
 """The arguments that a replicated class declares itself."""
 _PARAMETERS = {
     "query": ("state", "query"),
     "check_command": ("state", "command", "quota_bytes"),
     "check_client": ("name", "command"),
     "frees_space": ("command",),
+    "migrate": ("old_state", "context"),
     "setup": ("host",),
 }
 """The parameters that each of these functions must accept."""
@@ -78,7 +83,7 @@ class Application(Generic[Request, Response, State]):
     :param while_leader: a coroutine function ``work(node, leadership)`` that runs only while the node leads; see
         :meth:`ConsensusNode.while_leader <zlayer_consensus.node.ConsensusNode.while_leader>`.
     :raises TypeError: if an argument has the wrong type.
-    :raises ValueError: if the version is not positive, or the name is invalid.
+    :raises ValueError: if the version is not positive, the name is invalid, or ``previous`` does not fit.
 
     The other arguments are for a state machine. A class declares all of this itself.
 
@@ -95,6 +100,12 @@ class Application(Generic[Request, Response, State]):
     :param command_version: ``command_version(command)`` returns the first version that knows a command, or raises an
         exception if this one does not. A command is refused until the cluster works at that version. Only needed for
         what the declared types do not show. It is called for every command, so it should take microseconds.
+    :param previous: the application of the previous release, from an unchanged copy of its code. It runs until the
+        cluster's version rises above its own; see :doc:`/howto/machine-changes`. Both applications need a
+        ``FunctionStateMachine``. When no member or backup needs the copy any more, pass its version number instead.
+        This argument and the next one are provisional.
+    :param migrate: ``migrate(old_state, context)`` returns the new state, at the entry that raises the version. It
+        follows the rules of ``apply``, except that every exception stops the member.
     """
 
     @overload
@@ -123,6 +134,8 @@ class Application(Generic[Request, Response, State]):
         frees_space: Callable[[Request], bool] | None = None,
         version: int = 1,
         command_version: Callable[[Request], int] | None = None,
+        previous: Application[Any, Any, Any] | int | None = None,
+        migrate: Callable[[Any, ApplyContext], State] | None = None,
         setup: Callable[[Any], None] | None = None,
         resource: Callable[[ConsensusNode[Request, Response, State]], IResource] | None = None,
         main: Callable[[ConsensusNode[Request, Response, State]], object] | None = None,
@@ -141,6 +154,8 @@ class Application(Generic[Request, Response, State]):
         frees_space: Callable[[Any], bool] | None = None,
         version: int | None = None,
         command_version: Callable[[Any], int] | None = None,
+        previous: Application[Any, Any, Any] | int | None = None,
+        migrate: Callable[[Any, ApplyContext], Any] | None = None,
         setup: Callable[[Any], None] | None = None,
         resource: Callable[[Any], IResource] | None = None,
         main: Callable[[Any], object] | None = None,
@@ -196,6 +211,36 @@ class Application(Generic[Request, Response, State]):
         self.main = main
         self.while_leader = while_leader
 
+        self.migrate: Callable[[Any, ApplyContext], State] | None = migrate
+        self.previous: Application | None = previous if isinstance(previous, Application) else None
+        """The previous application, if this one still has its code.
+
+        :meta private:
+        """
+        self.first_version = _first_version(previous, migrate, version)
+        """The lowest version of a cluster at which this application's own machine runs.
+
+        :meta private:
+        """
+        self._stages: list[Stage] = []
+        """The chain of the previous applications, and then this one; empty if there is no previous one."""
+        if self.previous is not None:
+            _check_previous(self.previous, self)
+            earlier = self.previous._stages or [self.previous._as_stage()]
+            own = self._as_stage()
+            self._stages = [*earlier, own]
+            note_copy(earlier[-1].template.module_name, own.template.module_name)
+
+    def _as_stage(self) -> Stage:
+        machine = self._make()
+        # What a subclass adds, such as its own digest, could not be switched at the rise.
+        if type(machine) is not FunctionStateMachine:
+            raise TypeError(
+                f"previous needs a FunctionStateMachine, and no subclass of it, but version {self.version} has a "
+                f"{type(machine).__qualname__}; such a machine converts its state with IStateVersions"
+            )
+        return Stage(self.version, self.types, machine.fresh(), self.query, self.check_command, self.migrate)
+
     def replace(self, **changes: Any) -> Application[Request, Response, State]:
         """Return an application like this one, except for some arguments: ``kv.APPLICATION.replace(main=main)``.
 
@@ -211,7 +256,44 @@ class Application(Generic[Request, Response, State]):
 
         :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
         """
+        if self._stages:
+            return MigratingMachine(self._stages)
         return verify_machine(self._make())
+
+
+def _first_version(previous: object, migrate: object, version: int) -> int:
+    """Check the arguments ``previous`` and ``migrate``; return the version that follows the previous one."""
+    if isinstance(previous, Application):
+        if migrate is None:
+            raise TypeError("previous needs migrate, a function that returns the new state for the old one")
+        number = previous.version
+    elif migrate is not None:
+        raise TypeError("migrate would never be called, because previous is not an Application")
+    elif previous is None:
+        return 1
+    elif type(previous) is int:
+        number = previous
+    else:
+        raise TypeError(f"previous must be an Application, or the number of its version, not {previous!r}")
+
+    if not 0 < number < version:
+        raise ValueError(f"previous must have a version from 1 on that is lower than {version}, not {number}")
+    return number + 1
+
+
+def _check_previous(old: Application, new: Application) -> None:
+    """Check that the commands and results of an application can do what those of the previous one can."""
+    if old.name != new.name:
+        raise ValueError(f"previous has the name {old.name}, which cannot change to {new.name}")
+
+    found = changes_of_shape(old.types.request_codec.shape, new.types.request_codec.shape, "request")
+    found += changes_of_shape(old.types.response_shape, new.types.response_shape, "response")
+    for change in found:
+        if not change.compatible:
+            raise ValueError(
+                f"compared with previous, {change.sentence}. Commands and results can only grow, because clients have "
+                "them: restore the old declaration, and add a field or a class instead"
+            )
 
 
 def _check_functions(arguments: dict[str, Any]) -> None:

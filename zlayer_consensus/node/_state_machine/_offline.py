@@ -88,8 +88,7 @@ class OfflineReplica:
             return next(chunks, None)
 
         self._declaration.check_cluster(point.membership)
-        last = point.last
-        sessions = self._call(last, "the snapshot", restore_machine, self._node, self._machine, last, next_chunk)
+        sessions = self._call(point.last, "the snapshot", restore_machine, self._node, self._machine, point, next_chunk)
         self._state.restore(point, sessions)
         self._applier.restored()
 

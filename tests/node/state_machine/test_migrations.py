@@ -1,0 +1,405 @@
+"""An application with ``previous``: the old code runs until the version rises, and then the state is migrated."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet.defer import maybeDeferred
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.applications import registry_1 as old
+from tests.kits.applications import registry_2 as new
+from tests.kits.applications.functions import function_application
+from tests.kits.simulated_nodes.disasters import back_up, restore
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
+from tests.node._helpers import UpgradeTestCase
+from zlayer_consensus import (
+    Application,
+    ApplyContext,
+    CommandApplied,
+    ConsensusNode,
+    FunctionStateMachine,
+    MemStateMachine,
+    SnapshotRestored,
+    declare_raft_types,
+)
+from zlayer_consensus._encoding import cbor, refusals
+from zlayer_consensus.errors import ApplyFailed, CommandRefused, CommandTooNew, TypesChanged, VersionTooOld
+from zlayer_consensus.node import declaration_of
+from zlayer_consensus.testing import Cluster
+
+
+class MigrationTestCase(UpgradeTestCase):
+    def install(self, application: Application) -> None:
+        self.cluster.application = application
+        self.cluster.make_machine = lambda: MemStateMachine(application.make_machine())
+
+    def start_cluster(self, application: Application = old.application) -> None:
+        """Start three nodes. With version 1, anna has ip1, and ip2 and then ip3 were released."""
+        self.install(application)
+        self.cluster.bootstrap(1, 2, 3)
+        if application is old.application:
+            for command in (*map(old.Allocate, ("anna", "bert", "carl")), old.Release("ip2"), old.Release("ip3")):
+                self.propose(1, command)
+        self.cluster.settle()
+
+    def propose(self, node_id: int, command: object, **options: Any) -> Any:
+        return self.cluster.result(self.cluster.nodes[node_id].propose(command, **options))
+
+    def upgrade(self, application: Application = new.application, ids: tuple[int, ...] = (1, 2, 3)) -> None:
+        for node_id in ids:
+            self.replace(node_id, application)
+        self.cluster.until(lambda: self.applied_versions() == {application.version})
+        self.cluster.settle()
+
+    def applied_versions(self) -> set[int]:
+        return {node.metrics().applied_version for node in self.cluster.nodes.values()}
+
+    def assert_states_agree(self, kind: type) -> None:
+        self.cluster.settle()
+        first, *others = self.cluster.states()
+        self.assertIsInstance(first, kind)
+        self.assertEqual(others, [first] * len(others))
+
+
+class BeforeTheRiseTests(MigrationTestCase):
+    """Node 1 has version 2, and leads. The others have version 1."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.start_cluster()
+        self.node = self.replace(1, new.application)
+        self.cluster.settle()
+        self.cluster.result(self.node.transfer_leadership(1))
+
+    def test_previous_application_applies_commands_and_callers_get_new_classes(self) -> None:
+        changes: list[Any] = []
+        self.node.on_state_change(changes.append)
+        self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip3", "dora"))
+        self.assertEqual(self.propose(1, new.Allocate("emil"), retry=False), new.Lease("ip2", "emil"))
+        self.assertEqual(self.propose(2, old.Allocate("finn")), old.Lease("ip4", "finn"))
+        self.assert_states_agree(old.State)
+        self.assertEqual(changes[-1], CommandApplied(changes[-1].index, new.Allocate("finn"), new.Lease("ip4", "finn")))
+
+    def test_queries_work_whether_or_not_clients_may_send_them(self) -> None:
+        lease = new.Lease("ip1", "anna")
+        self.assertEqual(self.cluster.result(self.node.query(new.Lookup("ip1"))), lease)
+        self.assertEqual(self.cluster.result(self.node.query(new.OwnedBy("anna"))), [lease])
+        self.assertEqual(self.cluster.result(self.node.wait_until(new.OwnedBy("anna"))), [lease])
+
+    def test_query_of_previous_application_may_return_a_deferred(self) -> None:
+        previous = old.application.replace(query=lambda state, query: maybeDeferred(old.query, state, query))
+        node = self.replace(1, new.application.replace(previous=previous))
+        self.assertEqual(self.cluster.result(node.query(new.Lookup("ip1"))), new.Lease("ip1", "anna"))
+        self.cluster.error(node.query(new.Lookup("ip9")), new.NoSuchLease)
+
+    def test_refusals_of_previous_application_have_the_new_classes(self) -> None:
+        changes: list[Any] = []
+        self.node.on_state_change(changes.append)
+        self.cluster.error(self.node.propose(new.Release("ip9")), new.NoSuchLease)
+        self.assertIsInstance(changes[-1].error, new.NoSuchLease)
+        self.assertEqual(self.cluster.error(self.node.query(new.Lookup("ip9")), new.NoSuchLease).message, "ip9")
+
+        self.upgrade(ids=(2, 3))
+        self.cluster.error(self.node.propose(new.Release("ip9")), new.NoSuchLease)
+
+    def test_calls_that_previous_application_does_not_know_are_too_new(self) -> None:
+        for call, missing in (
+            (self.node.propose(new.Allocate("dora", note="x")), "note"),
+            (self.node.query(new.OwnedBy("anna", limit=1)), "limit"),
+            (self.node.query(new.CountFree()), "CountFree"),
+        ):
+            self.assertIn(missing, str(self.cluster.error(call, CommandTooNew)))
+
+    def test_check_of_previous_application_is_used_until_the_rise(self) -> None:
+        self.propose(1, new.Allocate("single"))
+        error = self.cluster.error(self.node.propose(new.Allocate("single")), CommandRefused)
+        self.assertEqual(error.message, "version 1")
+        self.upgrade(ids=(2, 3))
+        error = self.cluster.error(self.node.propose(new.Allocate("single")), CommandRefused)
+        self.assertEqual(error.message, "version 2")
+
+    def test_new_field_is_too_new_for_the_check_while_the_leader_has_not_applied_the_rise(self) -> None:
+        check = parts(self.node).processor._command_check  # type: ignore[attr-defined]  # that of a state machine
+        self.assertRaises(CommandTooNew, check.check, new.Allocate("dora", note="x"), 0, 0)
+
+    def test_member_can_go_back_with_a_snapshot_of_the_new_release(self) -> None:
+        self.propose(1, new.Allocate("dora"))
+        self.cluster.result(self.node.snapshot())
+        self.replace(1, old.application)
+        self.assertEqual(self.propose(1, old.Allocate("emil")), old.Lease("ip2", "emil"))
+        self.assert_states_agree(old.State)
+
+    def test_timers_fire_on_both_sides_of_the_rise(self) -> None:
+        self.propose(1, new.Allocate("dora", 1000))
+        self.propose(1, new.Allocate("emil", 20_000))
+        self.cluster.run(2.0)
+        self.assertEqual(self.node.machine.state.owners, {"ip1": "anna", "ip2": "emil"})
+        self.upgrade(ids=(2, 3))
+        self.assertEqual(list(self.node.machine.state.leases), ["ip1", "ip2"])
+        self.cluster.until(lambda: list(self.node.machine.state.leases) == ["ip1"])
+        self.assert_states_agree(new.State)
+
+    def test_subscribers_are_told_to_read_the_state_again_at_the_rise(self) -> None:
+        seen: list[Any] = []
+        self.node.on_state_change(lambda change: seen.append((type(change), type(self.node.machine.state))))
+        self.upgrade(ids=(2, 3))
+        self.assertEqual(seen, [(SnapshotRestored, new.State)])
+
+
+class RiseTests(MigrationTestCase):
+    def test_all_members_migrate_and_then_run_the_new_code(self) -> None:
+        self.start_cluster()
+        self.upgrade()
+        self.assertEqual(self.propose(2, new.Allocate("dora", note="x")), new.Lease("ip2", "dora", "x"))
+        self.assertEqual(self.cluster.result(self.cluster.nodes[3].query(new.CountFree())), 1)
+        self.assert_states_agree(new.State)
+        self.refusal(1, old.application, VersionTooOld)
+
+    def test_replay_of_the_log_crosses_the_rise(self) -> None:
+        self.cluster.settings["snapshot_policy"] = "never"
+        self.start_cluster()
+        self.upgrade()
+        self.propose(1, new.Allocate("dora"))
+        self.replace(2, new.application)
+        self.assert_states_agree(new.State)
+
+    def test_learners_load_snapshots_of_the_leader_from_both_sides_of_the_rise(self) -> None:
+        def add_learner(node_id: int) -> None:
+            leader = self.cluster.leader()
+            self.cluster.result(leader.snapshot())
+            self.cluster.result(leader.add_learner(node_id, self.cluster.make(node_id).peer_address))
+
+        self.start_cluster()
+        self.install(new.application)
+        add_learner(4)
+        self.assert_states_agree(old.State)
+        self.upgrade()
+        add_learner(5)
+        self.assert_states_agree(new.State)
+
+    def test_member_with_the_old_state_loads_a_snapshot_from_after_the_rise(self) -> None:
+        self.start_cluster()
+        for node_id in (1, 2, 3):
+            self.replace(node_id, new.application)
+        leader = self.cluster.leader()
+        self.cluster.until(lambda: leader.metrics().cluster_version == 2)
+        late = next(node for node in self.cluster.nodes.values() if node is not leader)
+        self.cluster.isolate(late)
+        self.cluster.result(leader.propose(new.Allocate("dora")))
+        self.cluster.result(leader.snapshot())
+        self.cluster.result(leader.trigger("purge"))
+        self.assertIsInstance(late.machine.state, old.State)
+
+        self.cluster.network.heal()
+        self.cluster.until(lambda: late.metrics().applied_version == 2)
+        self.assert_states_agree(new.State)
+
+    def test_snapshot_and_digest_that_are_under_way_at_the_rise_are_those_of_the_old_state(self) -> None:
+        def migrate_and_destroy(state: old.State, context: ApplyContext) -> new.State:
+            migrated = new.migrate(state, context)
+            state.owners.clear()
+            return migrated
+
+        self.start_cluster()
+        machine = self.replace(1, new.application.replace(migrate=migrate_and_destroy)).machine
+        self.cluster.settle()
+        expected = [b"".join(machine.snapshot_steps()), b"".join(machine.digest_steps())]
+        captures = [machine.capture(checks=True), machine.capture(checks=False)]
+        under_way = [machine.snapshot_steps(captures[0]), machine.digest_steps(captures[1])]
+        for capture in captures:
+            list(capture.take())
+
+        self.upgrade(ids=(2, 3))
+        self.assertEqual([b"".join(steps) for steps in under_way], expected)
+
+    def test_cluster_that_starts_with_the_new_version_does_not_migrate(self) -> None:
+        self.start_cluster(new.application.replace(migrate=lambda state, context: 1 / 0))
+        self.assertEqual(self.propose(1, new.Allocate("anna", note="x")), new.Lease("ip1", "anna", "x"))
+        self.replace(2, new.without_copy)
+        self.assert_states_agree(new.State)
+
+    def test_founders_can_be_upgraded_before_the_first_election(self) -> None:
+        def keep(state: object, command: object) -> None:
+            pass
+
+        first = function_application({"a": 1}, keep)
+        second = function_application(["new"], keep, version=2, previous=first, migrate=lambda state, _: [*state])
+        self.install(first)
+        self.bootstrap_without_election(1, 2, 3)
+        self.replace_all(second)
+        self.cluster.until(lambda: self.applied_versions() == {2})
+        self.assertEqual(self.cluster.states(), [["a"]] * 3)
+
+    def test_chain_of_migrations_runs_in_order_and_each_sees_its_own_version(self) -> None:
+        def release(version: int, previous: Application) -> Application:
+            def migrate(state: list[int], context: ApplyContext) -> list[int]:
+                return [*state, context.version]
+
+            return function_application([], lambda state, _: None, version=version, previous=previous, migrate=migrate)
+
+        first = function_application([1], lambda state, command: None)
+        self.start_cluster(first)
+        self.upgrade(release(3, release(2, first)))
+        self.assertEqual(self.cluster.states(), [[1, 2, 3]] * 3)
+
+    def test_later_version_with_guards_does_not_migrate_again(self) -> None:
+        self.start_cluster()
+        self.upgrade()
+        self.upgrade(new.application.replace(version=3))
+        self.upgrade(new.without_copy.replace(version=4))
+        self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip2", "dora"))
+
+    def test_migration_may_remove_the_timers(self) -> None:
+        application = new.application.replace(state=lambda: FunctionStateMachine(new.State(), new.apply))
+        self.start_cluster()
+        self.upgrade(application)
+        self.replace(1, application.replace(previous=1, migrate=None))
+        self.assert_states_agree(new.State)
+
+    def test_exception_in_migrate_stops_the_members_and_a_corrected_release_goes_on(self) -> None:
+        def migrate(state: old.State, context: ApplyContext) -> new.State:
+            if "late" in state.owners.values():
+                raise KeyError("late")
+            return new.migrate(state, context)
+
+        self.start_cluster()
+        for node_id in (1, 2, 3):
+            self.replace(node_id, new.application.replace(migrate=migrate), hold_feature_levels=node_id == 3)
+        self.propose(1, new.Allocate("late"))
+        leader = self.cluster.leader()
+        if leader.node_id == 3:
+            self.cluster.result(leader.transfer_leadership(1))
+            leader = self.cluster.leader()
+        self.cluster.result(leader.remove_member(3))
+        self.cluster.crash(3)
+        error = self.cluster.result(leader.when_stopped())
+        self.assertIsInstance(error, ApplyFailed)
+        self.assertIn("the change to application version 2: KeyError", str(error))
+
+        self.replace_all(new.application)
+        self.assert_states_agree(new.State)
+        self.flushLoggedErrors(KeyError, ApplyFailed)
+
+
+class RefusalTests(MigrationTestCase):
+    def test_copy_can_be_deleted_only_after_a_snapshot_from_after_the_rise(self) -> None:
+        self.cluster.settings["snapshot_policy"] = "never"
+        self.start_cluster()
+        self.assertIn("needs the code of version 1", self.refusal(1, new.without_copy, TypesChanged).changes)
+        self.upgrade()
+        self.assertIn("needs the code of version 1", self.refusal(1, new.without_copy, TypesChanged).changes)
+        self.cluster.result(self.replace(1, new.application).wait.metrics(lambda status: status.applied_version == 2))
+        self.cluster.result(self.cluster.nodes[1].snapshot())
+        self.replace(1, new.without_copy)
+        self.assert_states_agree(new.State)
+
+    def test_previous_cannot_be_dropped_or_changed_after_the_rise(self) -> None:
+        self.start_cluster()
+        self.upgrade()
+        self.cluster.result(self.cluster.nodes[1].snapshot())
+        error = self.refusal(1, new.without_copy.replace(previous=None), TypesChanged)
+        self.assertEqual(error.changes, "it had version 1 as previous, and now has no previous")
+        self.refusal(1, new.without_copy.replace(version=3, previous=2), TypesChanged)
+
+    def test_previous_must_be_the_version_at_which_the_cluster_works(self) -> None:
+        self.start_cluster(old.application.replace(version=2))
+        error = self.refusal(1, new.application.replace(version=3), TypesChanged)
+        self.assertIn("pass a copy of version 2 as previous", error.remedy)
+
+    def test_edited_copy_is_refused(self) -> None:
+        self.start_cluster()
+        edited = old.application.replace(state=new.make_machine)
+        error = self.refusal(1, new.application.replace(previous=edited), TypesChanged)
+        self.assertIn("must be an unchanged copy of version 1", error.remedy)
+
+    def test_new_layout_without_previous_is_refused_with_a_pointer_to_it(self) -> None:
+        self.start_cluster()
+        error = self.refusal(1, new.without_copy.replace(previous=None), TypesChanged)
+        self.assertIn("a copy of the old code as previous", error.remedy)
+
+    def test_node_refuses_a_machine_that_is_not_from_its_application(self) -> None:
+        self.install(new.application)
+        self.assertRaises(TypeError, self.cluster.make, 1, machine=MemStateMachine(new.make_machine()))
+        self.install(old.application)
+        self.assertRaises(TypeError, self.cluster.make, 2, machine=MemStateMachine(new.application.make_machine()))
+
+
+class ArgumentTests(SynchronousTestCase):
+    def test_unsuitable_arguments_are_refused(self) -> None:
+        class Subclass(FunctionStateMachine):
+            pass
+
+        cases: list[tuple[dict[str, Any], type[Exception], str]] = [
+            ({"migrate": None}, TypeError, "previous needs migrate"),
+            ({"previous": 1}, TypeError, "migrate would never be called"),
+            ({"previous": old, "migrate": None}, TypeError, "previous must be an Application"),
+            ({"migrate": lambda state: state}, TypeError, "migrate must be a function of (old_state, context)"),
+            ({"version": 1}, ValueError, "lower than 1"),
+            ({"previous": 0, "migrate": None}, ValueError, "from 1 on"),
+            ({"name": "other"}, ValueError, "cannot change to other"),
+            ({"types": declare_raft_types(new.Allocate)}, ValueError, "can only grow"),
+            ({"state": lambda: Subclass({}, new.apply)}, TypeError, "no subclass"),
+        ]
+        for changes, kind, text in cases:
+            with self.subTest(text):
+                self.assertIn(text, str(self.assertRaises(kind, new.application.replace, **changes)))
+
+    def test_whole_package_counts_as_the_copy_unless_it_also_has_the_original(self) -> None:
+        self.patch(refusals, "_COPIES", set())
+        refusals.note_copy("shop.v1.logic", "shop.logic")
+        refusals.note_copy("bank.logic_v1", "bank.logic")
+        refusals.note_copy("one", "one")
+        modules = ["shop.v1.errors", "shop.errors", "shop.v10", "bank.logic_v1", "bank.errors", "one"]
+        copied = [name for name in modules if refusals.is_copied(type("Refusal", (), {"__module__": name}))]
+        self.assertEqual(copied, ["shop.v1.errors", "bank.logic_v1"])
+
+    def test_schema_has_a_new_key_only_with_previous(self) -> None:
+        def schema(application: Application) -> Any:
+            return cbor.loads(declaration_of(application, application.make_machine()).schema)
+
+        self.assertEqual(set(schema(old.application)), {"name", "request", "response", "state", "timers"})
+        self.assertEqual(schema(new.application)["since"], 2)
+        self.assertEqual(schema(new.without_copy), schema(new.application))
+
+
+class BackupTests(SynchronousTestCase):
+    def test_backup_from_before_the_rise_is_restored_by_the_previous_application_and_then_migrated(self) -> None:
+        def make_machine() -> tuple[Any]:
+            return (cluster.application.make_machine(),)
+
+        cluster: DiskCluster = DiskCluster(self, application=make_machine)
+        cluster.application = old.application
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose(old.Allocate("anna")))
+        restore(cluster, back_up(cluster, leader), 1, time_ms=77)
+
+        cluster.application = new.application
+        node: ConsensusNode = cluster.make(1)
+        cluster.until(lambda: node.metrics().applied_version == 2)
+        self.assertEqual(cluster.result(node.propose(new.Allocate("bert"))), new.Lease("ip102", "bert"))
+
+        restore(cluster, back_up(cluster, node), 1, time_ms=88)
+        node = cluster.make(1)
+        cluster.leader()
+        self.assertEqual(cluster.result(node.propose(new.Allocate("carl"))), new.Lease("ip303", "carl"))
+
+
+class ClientTests(SynchronousTestCase):
+    def test_clients_of_both_versions_work_throughout_a_deploy(self) -> None:
+        cluster: Cluster = self.enterContext(Cluster(old.application))
+        versions: list[Any] = [old, new]
+        clients: list[tuple[Any, Any]] = [(each, cluster.client(each.application)) for each in versions]
+
+        def call_with_both() -> None:
+            for module, client in clients:
+                lease = client.propose(module.Allocate("anna"))
+                self.assertEqual(client.query(module.Lookup(lease.ip)), module.Lease(lease.ip, "anna"))
+            self.assertRaises(new.NoSuchLease, clients[1][1].propose, new.Release("ip99"))
+
+        for node_id in (1, 2, 3):
+            cluster.restart(node_id, new.application)
+            call_with_both()
+        cluster.advance_until(lambda: all(cluster.at(each).status().applied_version == 2 for each in (1, 2, 3)))
+        call_with_both()
+        self.assertEqual(len(cluster.query(new.OwnedBy("anna"))), 8)
