@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from itertools import takewhile
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from .._util.text import safe_text
 from ..errors import ApplyFailed, CannotReplay, ReplayDiverged
 from ..node import Application, OfflineReplica, as_application
 from ..raft import Entry
@@ -23,6 +25,7 @@ def replay(
     first: int | None = None,
     before: int | None = None,
     snapshots: str | os.PathLike[str] | None = None,
+    migrated: bool = False,
 ) -> Any:
     """Return the state of a state machine in a backup or a data directory; see :doc:`/howto/replay`. This blocks.
 
@@ -36,6 +39,8 @@ def replay(
     :param first: the index of an entry from which all are applied. By default, the newest possible snapshot is used.
     :param before: the index of the entry before which to stop.
     :param snapshots: the directory of the node's snapshot store, if that is not ``source``.
+    :param migrated: whether to run the application's ``migrate`` at the end, if the log has not reached its version.
+        By default, such a state has the type of the previous application.
     :raises ApplyFailed: if the application raises an exception, which is the ``__cause__``.
     :raises ReplayDiverged: if the state does not match a digest that the log records.
     :raises CannotReplay: if the source does not reach an index, the machine waits for a thread, or it is a class.
@@ -56,6 +61,8 @@ def replay(
         replica.expect_digests(saved.entries(), only_newest=False)
         for entry in entries_before(saved, before):
             replica.apply(entry)
+        if migrated and replica.is_migration_pending:
+            replica.migrate()
         return replica.state if read is None else read(replica.state)
 
 
@@ -101,3 +108,15 @@ def replay_failure(error: ApplyFailed | ReplayDiverged, saved: SavedState) -> st
         return str(error)
     doubt = " (that entry may not be committed)" if error.index > saved.commit_index else ""
     return f"the application fails at entry {error.index}, {error.command}: {error.problem}{doubt}"
+
+
+def migration_failure(error: ApplyFailed) -> str:
+    """Say why the rehearsal of a migration has failed."""
+    return f"{error.command} fails: {error.problem}"
+
+
+def traceback_of(error: ApplyFailed | ReplayDiverged) -> str:
+    """Return the traceback of the application's exception that has caused an error; empty if there is none."""
+    if error.__cause__ is None:
+        return ""
+    return safe_text("".join(traceback.format_exception(error.__cause__)))

@@ -7,6 +7,7 @@ where they are used, and so is Klein, which installs a reactor.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import MutableMapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
@@ -133,6 +134,7 @@ class Options(usage.Options):
             check_named_parts(config, application)
             found = check_application(application, config, cluster_id)
         if found.error:
+            print(found.traceback, end="", file=sys.stderr)
             print_error(f"{application.name} cannot use the data in {config.data_dir}: {found.error}")
             raise SystemExit(int(ExitCode.APPLICATION_FAILED))
 
@@ -145,7 +147,7 @@ class Options(usage.Options):
             print(safe_text(f"changed: {line}"))
         if found.migrations:
             print(f"pending migrations: {', '.join(found.migrations)}; on a copy they took {found.seconds:.1f} s")
-        for line in (found.replay, *ignored):
+        for line in (found.replay, found.rehearsal, *ignored):
             if line:
                 print(safe_text(line))
         overrides = config.sources.overrides()

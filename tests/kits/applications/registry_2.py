@@ -140,3 +140,17 @@ application = zc.Application(
     migrate=migrate,
 )
 without_copy = application.replace(previous=1, migrate=None)
+
+
+def fail(old: registry_1.State, context: zc.ApplyContext) -> State:
+    """A migration that works only while the registry is empty."""
+    return State(leases={ip: Held(owner, old.deadlines[owner]) for ip, owner in old.owners.items()})
+
+
+def keep_dict(old: registry_1.State, context: zc.ApplyContext) -> State:
+    """A migration whose result does not have the declared types."""
+    return State(free=old.free)  # type: ignore[arg-type]  # the mistake
+
+
+failing = application.replace(migrate=fail)
+unsavable = application.replace(migrate=keep_dict)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import traceback
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from typing import TYPE_CHECKING, Any
@@ -14,7 +13,6 @@ from ... import daemon  # which imports its modules when they are used
 from ..._encoding.plain import MAPPINGS, MAX_DEPTH
 from ..._encoding.refusals import parts_of
 from ..._encoding.typed.compare import contents
-from ..._util.text import safe_text
 from ...errors import ApplyFailed, DomainError, ExitCode, ReplayDiverged
 from ...raft import Entry, EntryKind
 from ...storage import FunctionStateMachine, SavedState, open_history
@@ -29,11 +27,19 @@ if TYPE_CHECKING:  # importing it would slow every other command down
 
 
 def replay(
-    source: str, snapshots: str | None, name: str, first: int | None, before: int | None, state: bool, out: Output
+    source: str,
+    snapshots: str | None,
+    name: str,
+    first: int | None,
+    before: int | None,
+    state: bool,
+    migrated: bool,
+    out: Output,
 ) -> None:
     """Print the outcomes from entry ``first`` on, or else the state at the end.
 
     :param name: that of the application.
+    :param migrated: whether the state is printed after a pending migration, and not before it.
     :raises CommandFailed: after an exception of the application, or if its state does not match a recorded digest.
     """
     with redirect_stdout(sys.stderr):  # what the application prints must not get into the output
@@ -52,11 +58,24 @@ def replay(
                         lines.apply(replica, entry, is_shown=not state and entry.index >= (first or 0))
             except (ApplyFailed, ReplayDiverged) as error:
                 out.flush()
-                if error.__cause__ is not None:
-                    click.echo(safe_text("".join(traceback.format_exception(error.__cause__))), err=True, nl=False)
+                click.echo(daemon.traceback_of(error), err=True, nl=False)
                 raise CommandFailed(daemon.replay_failure(error, saved), ExitCode.APPLICATION_FAILED) from error
-        if state:
+
+        if state and not migrated:
+            _print_state(replica.state, out)  # now, because migrate may change the old state
+        if replica.is_migration_pending and (before is None or migrated):
+            _rehearse(replica, out)
+        if migrated:
             _print_state(replica.state, out)
+
+
+def _rehearse(replica: OfflineReplica, out: Output) -> None:
+    out.flush()
+    try:
+        out.note(str(replica.rehearse()))
+    except ApplyFailed as error:
+        click.echo(daemon.traceback_of(error), err=True, nl=False)
+        raise CommandFailed(daemon.migration_failure(error), ExitCode.APPLICATION_FAILED) from error
 
 
 def _notes(saved: SavedState, before: int | None, state: bool) -> Iterator[str]:

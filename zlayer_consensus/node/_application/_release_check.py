@@ -19,7 +19,8 @@ class PendingTasks(Protocol):
 class ReleaseCheck(NamedTuple):
     """What would happen if a release were deployed.
 
-    For a state machine, only ``error``, ``untried`` and ``replay`` are set. The others belong to replicated classes.
+    For a state machine, only ``error``, ``seconds``, ``untried``, ``replay``, ``rehearsal`` and ``traceback`` are set.
+    The others belong to replicated classes.
 
     :param error: why it cannot use the data; empty if it can.
     :param calls: a sentence for each call that it removes or changes, compared with the release that has led last.
@@ -34,6 +35,8 @@ class ReleaseCheck(NamedTuple):
     :param replay: for a state machine, a sentence that says whether its ``apply`` was tried.
     :param tasks: those in the data; None for a state machine.
     :param unused_fields: those that would stay in the data, although the release lacks them.
+    :param rehearsal: a sentence if the pending migration of a state machine has succeeded.
+    :param traceback: that of the exception, if it has failed.
     """
 
     error: str = ""
@@ -49,6 +52,8 @@ class ReleaseCheck(NamedTuple):
     replay: str = ""
     tasks: PendingTasks | None = None
     unused_fields: tuple[str, ...] = ()
+    rehearsal: str = ""
+    traceback: str = ""
 
     @property
     def warnings(self) -> tuple[str, ...]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -13,9 +14,10 @@ from ..._access.admission import TimeBudget
 from ..._util.no_reactor import finish
 from ...errors import ApplyFailed, CannotReplay, ConsensusError, ReplayDiverged, StorageError
 from ...raft import ConsensusConfig, Entry, EntryKind, LogId, Membership, SnapshotPoint
-from ...storage import FunctionStateMachine, IStateDigest, IStateMachine, IWorkingDirectory
+from ...storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateMachine, IWorkingDirectory
 from .._application._application import Application
 from .._application._declaration import Declaration
+from .._application._previous import IMigrates
 from .._application._state_changes import CommandApplied, TimerFired
 from .._base._context import ChunkSizes, NodeContext
 from .._base._events import RecentEvents
@@ -42,6 +44,24 @@ class Replayed(NamedTuple):
     value: Any = None
 
 
+class Rehearsal(NamedTuple):
+    """A migration that has succeeded on a scratch state. As text, it is a sentence for the operator.
+
+    :param seconds: how long ``migrate`` took.
+    :param size: the bytes of the encoded result.
+    """
+
+    version: int
+    seconds: float
+    size: int
+
+    def __str__(self) -> str:
+        return (
+            f"the migration to version {self.version} was rehearsed: it blocks each member for about "
+            f"{self.seconds:.1f} s, and its result has {self.size:,} bytes"
+        )
+
+
 class OfflineReplica:
     """A replica of a state machine that belongs to no node.
 
@@ -53,6 +73,7 @@ class OfflineReplica:
 
     def __init__(self, application: Application, machine: IStateMachine) -> None:
         self._machine = machine
+        self._first_version = application.first_version
         self._declaration = VersionedDeclaration(application, machine)
         self._node = _context(self._declaration)
         self._state = AppliedState(machine)
@@ -133,6 +154,42 @@ class OfflineReplica:
             if own != recorded:
                 raise ReplayDiverged(entry.index, own, recorded)
         return _replayed(outcome)
+
+    @property
+    def is_migration_pending(self) -> bool:
+        """Whether the state still belongs to a previous application."""
+        return bool(self._state.membership.members) and self._applier.version < self._first_version
+
+    def migrate(self) -> None:
+        """Run the pending migration, as if the next entry raised the version. No entry can be applied afterwards."""
+        state = self._state
+        version = self._declaration.version
+        context = ApplyContext(state.index + 1, state.time_ms, state.elapsed_ms, version)
+        self._try(f"the migration to version {version}", IMigrates(self._machine).on_version, context)
+
+    def encode_migrated(self) -> Iterator[int]:
+        """Encode the migrated state as for a snapshot, in short steps. Yield the number of bytes of each."""
+        assert isinstance(self._machine, FunctionStateMachine)
+        what = f"saving the result of the migration to version {self._declaration.version}"
+        steps = self._machine.snapshot_steps()
+        while (chunk := self._try(what, next, steps, None)) is not None:
+            yield len(chunk)
+
+    def rehearse(self) -> Rehearsal:
+        """Call :meth:`migrate` and :meth:`encode_migrated`, and measure them."""
+        started = time.perf_counter()
+        self.migrate()
+        seconds = time.perf_counter() - started
+        return Rehearsal(self._declaration.version, seconds, sum(self.encode_migrated()))
+
+    def _try(self, what: str, function: Callable[..., object], *arguments: object) -> Any:
+        """Run a step of the migration. Whatever would stop a member counts as its failure."""
+        try:
+            return self._node.lifecycle.in_own_context(function, *arguments)
+        except KeyboardInterrupt:  # which is no fault of the application
+            raise
+        except BaseException as error:
+            raise ApplyFailed(self._state.index + 1, self._state.term, what, describe(error)) from error
 
     def _apply(self, entry: Entry) -> Outcome:
         if entry.kind == EntryKind.COMMAND:

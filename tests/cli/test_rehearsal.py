@@ -1,0 +1,78 @@
+"""``check``, ``--check`` and the replay rehearse the pending migration of a state machine."""
+
+from __future__ import annotations
+
+import io
+from contextlib import redirect_stderr
+
+import zlayer_consensus as zc
+from tests.cli.test_check_machines import CheckTestCase
+from tests.kits.applications import registry_1 as old
+from tests.kits.applications import registry_2 as new
+from zlayer_consensus.errors import ApplyFailed
+
+GOOD, FAILING, UNSAVABLE = (f"{new.__name__}:{name}" for name in ("application", "failing", "unsavable"))
+REHEARSED = r"the migration to version 2 was rehearsed: it blocks each member for about \d+\.\d s"
+FAILED = r"(?s)Traceback.*in fail\n.*the migration to version 2 fails: KeyError: 'anna'"
+
+
+class RehearsalTests(CheckTestCase):
+    def setUp(self) -> None:
+        """Only the log has a record; the snapshot has none."""
+        super().setUp()
+        self.start(old.application, snapshot_policy="never")
+        self.snapshot()
+        self.cluster.result(self.node.propose(old.Allocate("anna")))
+
+    def test_check_prints_the_time_or_the_traceback(self) -> None:
+        backup = self.backup()
+        self.assertRegex(self.run_program("check", GOOD, backup).stdout, REHEARSED)
+        self.assertRegex(self.run_program("check", FAILING, backup, exit_code=9).stderr, FAILED)
+        unsavable = self.run_program("check", UNSAVABLE, backup, exit_code=9)
+        self.assertRegex(unsavable.stderr, "saving the result of the migration to version 2 fails: state.free")
+
+    def test_check_of_a_node_prints_the_time_or_the_traceback(self) -> None:
+        code, output = self.check_node(GOOD)
+        self.assertEqual(code, 0)
+        self.assertRegex(output, REHEARSED)
+        with redirect_stderr(io.StringIO()) as traceback:
+            code, output = self.check_node(FAILING)
+        self.assertEqual(code, 9)
+        self.assertRegex(traceback.getvalue() + output, FAILED)
+
+    def test_replay_prints_the_time_or_the_traceback(self) -> None:
+        self.assertRegex(self.run_log("replay", self.data, "--application", GOOD).output, REHEARSED)
+        self.assertRegex(self.run_log("replay", self.data, "--application", FAILING, exit_code=9).stderr, FAILED)
+        self.run_log("replay", self.data, "--application", FAILING, "--before", self.node.metrics().last_applied + 1)
+
+    def test_replay_prints_the_state_of_the_last_entry_unless_it_is_asked_for_the_migrated_one(self) -> None:
+        command = ("replay", self.data, "--application", GOOD, "--state")
+        self.assertIn("state.owners['ip1'] = 'anna'", self.run_log(*command).stdout)
+        migrated = self.run_log(*command, "--migrated").stdout
+        self.assertIn("state.leases['ip1'].holder = 'anna'", migrated)
+        self.assertNotIn("owners", migrated)
+        self.run_log(*command[:-1], "--migrated", exit_code=2)
+
+    def test_replay_in_python_migrates_only_if_it_is_asked_to(self) -> None:
+        self.assertEqual(zc.replay(new.failing, self.data).owners, {"ip1": "anna"})
+        self.assertEqual(zc.replay(new.application, self.data, migrated=True).leases["ip1"].holder, "anna")
+        error = self.assertRaises(ApplyFailed, zc.replay, new.failing, self.data, migrated=True)
+        self.assertIsInstance(error.__cause__, KeyError)
+
+    def test_replay_finds_a_migration_that_fails_at_the_rise_and_rehearses_nothing_after_it(self) -> None:
+        self.cluster.stop(1)
+        self.cluster.application = new.application
+        node = self.cluster.make(1)
+        self.cluster.until(lambda: node.metrics().applied_version == 2)
+        failed = self.run_log("replay", self.data, "--application", FAILING, exit_code=9)
+        self.assertIn("the change to application version 2: KeyError", failed.stderr)
+        self.assertNotIn("rehearsed", self.run_log("replay", self.data, "--application", GOOD).output)
+        self.assertIsInstance(zc.replay(new.application, self.data, migrated=True), new.State)
+
+    def test_failing_migration_does_not_prevent_a_restore(self) -> None:
+        arguments = ("--out", self.root / "new", "--member", "1=a:1,a:2", "--yes", "--application", FAILING)
+        self.run_program("restore", self.backup(), *arguments)
+
+    def test_check_refuses_a_backup_that_needs_the_deleted_copy(self) -> None:
+        refused = self.run_program("check", f"{new.__name__}:without_copy", self.backup(), exit_code=15)
+        self.assertIn("needs the code of version 1", refused.stderr)
