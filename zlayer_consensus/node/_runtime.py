@@ -7,6 +7,7 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any, Protocol, TypeVar
 
+import attrs
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IReactorThreads, IReactorTime
@@ -39,7 +40,7 @@ from ._health._loop_lag import LoopProbe
 from ._health._watchdog import Watchdog
 from ._members._run_ids import RunIds
 from ._parts import Parts
-from ._processors import choose_processor, declaration_of, give_threads
+from ._processors import choose_processor, declaration_of, give_threads, may_offer_version
 from ._state._applied import AppliedState, load_newest_snapshot
 from ._state._recovery import recover
 from ._writes._leader_work import LeaderWork
@@ -165,6 +166,11 @@ class Runtime:
 
         run_ids = RunIds(node, log_store)
         run_ids.load()
+
+        core_config = node.config
+        if not await may_offer_version(node, self.application, log_store, store, recovered):
+            core_config = attrs.evolve(core_config, hold_feature_levels=True)
+
         applied = AppliedState(self.machine)
         if recovered.snapshot is not None:
             await load_newest_snapshot(node, store, applied)
@@ -175,7 +181,7 @@ class Runtime:
         make_processor, recovered = await choose_processor(node, self.application, self.machine, log_store, recovered)
         core = RaftCore(
             node_id=me.node_id,
-            config=node.config,
+            config=core_config,
             start=recovered,
             random=self._random,
             now=node.clock.seconds(),

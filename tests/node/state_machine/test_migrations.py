@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import gc
+import sys
+import weakref
 from typing import Any
 
 from twisted.internet.defer import maybeDeferred
@@ -11,7 +14,7 @@ from tests.kits.applications import registry_1 as old
 from tests.kits.applications import registry_2 as new
 from tests.kits.applications.functions import function_application
 from tests.kits.simulated_nodes.disasters import back_up, restore
-from tests.kits.simulated_nodes.node_cluster import DiskCluster, parts
+from tests.kits.simulated_nodes.node_cluster import DiskCluster, log_lines, parts, problems_of
 from tests.node._helpers import UpgradeTestCase
 from zlayer_consensus import (
     Application,
@@ -323,6 +326,113 @@ class RefusalTests(MigrationTestCase):
         self.assertRaises(TypeError, self.cluster.make, 1, machine=MemStateMachine(new.make_machine()))
         self.install(old.application)
         self.assertRaises(TypeError, self.cluster.make, 2, machine=MemStateMachine(new.application.make_machine()))
+
+
+class RehearsalTests(MigrationTestCase):
+    def assert_held_back(self, application: Application, problem: str) -> None:
+        """Deploy a release to all members; they must serve on, and be able to go back."""
+        self.start_cluster()
+        for node_id in (1, 2, 3):
+            node = self.replace(node_id, application)
+            self.assertIn(problem, problems_of(node, "migration_fails")[""])
+        self.cluster.run(5.0)
+        self.assertEqual(self.versions(), {1})
+        self.assertTrue(all(node.metrics().ready for node in self.cluster.nodes.values()))
+        self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip3", "dora"))
+        self.assertEqual(problems_of(self.replace(1, old.application), "migration_fails"), {})
+        self.assert_states_agree(old.State)
+        self.assertEqual(len(self.flushLoggedErrors()), 3)
+
+    def test_exception_holds_the_version_back_until_a_corrected_release_is_deployed(self) -> None:
+        self.assert_held_back(new.failing, "the migration to version 2 fails: KeyError: 'anna'")
+        self.upgrade()
+        self.assert_states_agree(new.State)
+
+    def test_result_that_cannot_be_saved_holds_the_version_back(self) -> None:
+        self.assert_held_back(new.unsavable, "saving the result of the migration to version 2 fails: state.free")
+
+    def test_migration_that_returns_nothing_holds_the_version_back(self) -> None:
+        self.assert_held_back(new.application.replace(migrate=lambda state, context: None), "must return the new state")
+
+    def test_migration_that_exits_holds_the_version_back(self) -> None:
+        self.assert_held_back(new.application.replace(migrate=lambda state, context: sys.exit()), "SystemExit")
+
+    def test_one_learner_whose_rehearsal_has_failed_holds_the_version_back(self) -> None:
+        self.start_cluster()
+        self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).peer_address))
+        self.cluster.settle()
+        self.replace(4, new.failing)
+        for node_id in (1, 2, 3):
+            self.replace(node_id, new.application)
+        self.cluster.run(5.0)
+        self.assertEqual((self.versions(), self.cluster.leader().metrics().held_back_by), ({1}, (4,)))
+        self.flushLoggedErrors(KeyError)
+
+    def append_uncommitted(self, application: Application, command: object) -> int:
+        """Start a cluster, and let its leader crash with a command in its log; return the leader's id."""
+        self.install(application)
+        leader = self.cluster.bootstrap(1, 2, 3)
+        self.cluster.settle()
+        self.cluster.isolate(leader)
+        _ = leader.propose(command, retry=False).addErrback(lambda _unknown: None)
+        self.cluster.run(0.1)
+        self.cluster.crash(leader.node_id)
+        return leader.node_id
+
+    def test_entries_after_the_recorded_commit_index_are_included(self) -> None:
+        node_id = self.append_uncommitted(old.application, old.Allocate("anna"))
+        self.assertTrue(problems_of(self.replace(node_id, new.failing), "migration_fails"))
+        self.flushLoggedErrors(KeyError)
+
+    def test_exception_in_apply_at_an_entry_that_is_never_committed_does_not_count(self) -> None:
+        first: Application = function_application({}, lambda state, command: 1 / command)
+        second = first.replace(version=2, previous=first, migrate=lambda state, context: state)
+        node_id = self.append_uncommitted(first, 0)
+        lines = log_lines(self)
+        self.replace(node_id, second)
+        self.assertIn("cannot rehearse its migration", "\n".join(lines))
+        self.cluster.network.heal()
+        self.upgrade(second, tuple({1, 2, 3} - {node_id}))
+
+    def test_scratch_state_is_separate_and_is_freed_before_the_node_runs(self) -> None:
+        states: list[weakref.ref[Any]] = []
+
+        def migrate(state: old.State, context: ApplyContext) -> new.State:
+            migrated = new.migrate(state, context)
+            states.extend([weakref.ref(state), weakref.ref(migrated)])
+            state.owners.clear()
+            return migrated
+
+        self.start_cluster()
+        gc.disable()
+        self.addCleanup(gc.enable)
+        self.replace(1, new.application.replace(migrate=migrate))
+        self.assertEqual([each() for each in states], [None, None])
+        self.assert_states_agree(old.State)
+
+    def test_factory_that_returns_one_machine_does_not_share_it_with_the_rehearsal(self) -> None:
+        machine = old.make_machine()
+        previous = old.application.replace(state=lambda: machine)
+        self.cluster.settings["snapshot_policy"] = "never"
+        self.start_cluster()
+        self.replace(1, new.application.replace(previous=previous))
+        self.assert_states_agree(old.State)
+        self.assertEqual(machine.state, old.State())
+
+    def test_nothing_is_rehearsed_without_a_pending_migration(self) -> None:
+        self.start_cluster()
+        self.upgrade()
+        lines = log_lines(self)
+        for application in (new.application, new.application.replace(version=3)):
+            self.replace(1, application)
+        self.assertNotIn("rehears", "\n".join(lines))
+
+    def test_test_cluster_raises_the_exception_of_the_migration(self) -> None:
+        cluster: Cluster = self.enterContext(Cluster(old.application))
+        cluster.propose(old.Allocate("anna"))
+        cluster.advance(1)
+        self.assertRaises(KeyError, cluster.restart, 1, new.failing)
+        self.flushLoggedErrors(KeyError)
 
 
 class ArgumentTests(SynchronousTestCase):

@@ -142,6 +142,13 @@ SNAPSHOT_FAILED: Final = ProblemKind(
     "correct the application on all members",
     ended="has taken a snapshot again",
 )
+MIGRATION_FAILS: Final = ProblemKind(
+    "migration_fails",
+    ExitCode.APPLICATION_FAILED,
+    LogLevel.error,
+    "It runs the previous application, and keeps the cluster's version from rising.",
+    "restart it with a corrected release, or with the former one; its log has the traceback",
+)
 BACKGROUND_FAILED: Final = ProblemKind(
     "background_failed",
     ExitCode.HARMLESS,

@@ -1,4 +1,4 @@
-"""Applies saved entries to a state machine without a node, but with a node's parts. Everything here blocks."""
+"""Applies saved entries to a state machine without a node, but with a node's parts. Nearly everything blocks."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ from ..._access.admission import TimeBudget
 from ..._util.no_reactor import finish
 from ...errors import ApplyFailed, CannotReplay, ConsensusError, ReplayDiverged, StorageError
 from ...raft import ConsensusConfig, Entry, EntryKind, LogId, Membership, SnapshotPoint
-from ...storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateMachine, IWorkingDirectory
+from ...storage import (
+    ApplyContext,
+    FunctionStateMachine,
+    IStateDigest,
+    IStateMachine,
+    IStateMachineStore,
+    IWorkingDirectory,
+)
 from .._application._application import Application
 from .._application._declaration import Declaration
 from .._application._previous import IMigrates
@@ -26,7 +33,7 @@ from .._base._local_member import LocalMember
 from .._base._slow_functions import SlowFunctions
 from .._base._workers import workers_for
 from .._execution._replies import Outcome, describe
-from .._state._applied import AppliedState, restore_machine
+from .._state._applied import AppliedState, load_newest_snapshot, restore_machine
 from .._state._digest_comparison import RecordedDigest
 from ._applying import MachineApplier
 from ._versions import VersionedDeclaration
@@ -111,6 +118,11 @@ class OfflineReplica:
         self._declaration.check_cluster(point.membership)
         sessions = self._call(point.last, "the snapshot", restore_machine, self._node, self._machine, point, next_chunk)
         self._state.restore(point, sessions)
+        self._applier.restored()
+
+    async def load_newest(self, node: NodeContext, store: IStateMachineStore) -> None:
+        """Replace the state with the newest snapshot of a starting node. Unlike :meth:`load`, this does not block."""
+        await load_newest_snapshot(node, store, self._state)
         self._applier.restored()
 
     def expect_digests(self, entries: Iterable[Entry], *, only_newest: bool) -> None:
