@@ -17,9 +17,11 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.applications import alarms
+from tests.kits.applications import alarms, registry_1, registry_2
 from tests.kits.applications.functions import function_application
 from tests.kits.applications.limiters import limiter, upgrade
+from tests.kits.applications.registries import commands as registry_commands
+from tests.kits.applications.registries import migration
 from zlayer_consensus import Application, ApplyContext, FunctionStateMachine, IStateMachine
 from zlayer_consensus._encoding.typed import Capture
 from zlayer_consensus.errors import DomainError, TypesChanged
@@ -337,3 +339,42 @@ class DifferenceTests(SynchronousTestCase):
             found: Any = difference(one, other)
             self.assertEqual(["ax" in text or "xa" in text for text in found[1:]], [True, False], found)
             self.assertLess(len(found[1]), 200)
+
+
+@pytest.mark.slow
+class MigrationTests(StatesTestCase):
+    def test_state_is_migrated_under_faults(self) -> None:
+        counts = self.passes(migration())
+        for event in ("upgrade", "versions raised", "timer fired", "ok read"):
+            self.assertTrue(counts[event], event)
+
+    def test_migration_that_is_not_deterministic_is_detected(self) -> None:
+        calls = count()
+
+        def migrate(state: Any, context: ApplyContext) -> Any:
+            return replace(registry_2.migrate(state, context), used=1000 + next(calls))
+
+        outcome = self.failure(migration(registry_2.application.replace(migrate=migrate)))
+        self.assertEqual(outcome.invariant, "determinism")
+        self.assertIn("state.used is", outcome.text)
+
+    def test_exception_in_migration_fails_the_run(self) -> None:
+        outcome = self.failure(migration(registry_2.application.replace(migrate=lambda state, context: 1 / 0)))
+        self.assertIn("ZeroDivisionError", str(outcome))
+
+    def test_copy_that_behaves_differently_is_detected(self) -> None:
+        def apply(state: registry_1.State, command: Any, context: ApplyContext) -> object:
+            state.used += 1
+            return registry_1.apply(state, command, context)
+
+        machine = FunctionStateMachine(
+            registry_1.State(), apply, next_timer=registry_1.next_timer, on_timer=registry_1.on_timer
+        )
+        edited = registry_1.application.replace(state=machine.fresh)
+        outcome = self.failure(migration(registry_2.application.replace(previous=edited)))
+        self.assertEqual(outcome.invariant, "upgrade")
+        self.assertIn("previous must be an unchanged copy", outcome.text)
+
+    def test_next_version_can_drop_the_copy(self) -> None:
+        later = registry_2.without_copy.replace(version=3)
+        self.passes(Scenario(registry_2.application, upgrade_to=later, commands=registry_commands), (SEEDS[0],))
