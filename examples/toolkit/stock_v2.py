@@ -1,0 +1,35 @@
+"""The stock of a shop, version 2: a command has a new field, and there is a query."""
+
+from dataclasses import dataclass
+
+import zlayer_consensus as zc
+
+
+@dataclass(frozen=True)
+class Add:
+    item: str
+    count: int
+    keep: int = 0
+
+
+@dataclass(frozen=True)
+class Count(zc.Query[int]):
+    item: str
+
+
+def apply(stock, command):
+    total = stock.get(command.item, 0) + command.count
+    if total < command.keep:
+        raise zc.DomainError("sold_out", f"there is not enough of {command.item}")
+    stock[command.item] = total
+    return total
+
+
+def query(stock, query):
+    return stock.get(query.item, 0)
+
+
+TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add, client_queries=Count)
+application = zc.Application(
+    lambda: zc.FunctionStateMachine({}, apply), name="stock", types=TYPES, query=query, version=2
+)
