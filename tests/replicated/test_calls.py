@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from random import Random
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -168,6 +169,25 @@ def test_name_of_two_refusals_selects_neither_and_a_refusal_with_a_class_keeps_i
     types = zc.Application(InObjects).types
     for error in (zc.DomainError("NotFound"), User.NotFound(), Order.NotFound()):
         assert types.own_refusal(error) is error
+
+
+def test_refusal_that_an_imported_package_exports_has_its_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That is the case with ``from shop import errors`` and ``raise errors.Exported()``."""
+    exported = type("Exported", (zc.DomainError,), {"__module__": "shop.errors._stock"})
+    errors = ModuleType("shop.errors")
+    vars(errors)["Exported"] = exported
+    monkeypatch.setitem(globals(), "errors", errors)
+
+    @dataclass
+    class Shop(zc.Replicated):
+        @zc.command
+        def buy(self) -> None:
+            raise errors.Exported("nothing is left")
+
+    with Cluster(Shop, 1) as cluster, cluster.client() as client:
+        for caller in (cluster, client):
+            with pytest.raises(exported):
+                caller.propose(Shop.buy())
 
 
 def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:
