@@ -190,6 +190,15 @@ def test_refusal_that_an_imported_package_exports_has_its_class(monkeypatch: pyt
                 caller.propose(Shop.buy())
 
 
+class ValueRefused(zc.DomainError):
+    """The toolkit has a private class with this name."""
+
+
+def test_private_refusal_of_the_toolkit_does_not_make_a_name_ambiguous() -> None:
+    for types in (zc.Application(InObjects).types, zc.declare_raft_types()):
+        assert type(types.own_refusal(zc.DomainError("ValueRefused"))) is ValueRefused
+
+
 def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:
     wrong: Any = 5
     last = app.cluster.node().metrics().last
