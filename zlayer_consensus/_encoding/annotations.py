@@ -105,18 +105,14 @@ def variables_of(kind: Any) -> dict[type, Variables]:
     return found
 
 
-def first_argument(kind: Any, generic: Any) -> Any:
+def first_argument(base: Any, generic: Any, owner: type) -> Any:
     """Return the ``T`` of a class or a ``Class[X]`` that is derived from ``generic[T]``; ``Any`` if it is not given.
 
     A name in quotes is looked up in the module of the class that gives it.
 
-    :raises NameError: if one is not defined. Any other exception is possible, too, since the text is evaluated.
+    :param owner: the class that gives the ``X``. The result may contain its type variables.
+    :raises NameError: if a name is not defined. Any other exception is possible, too, since the text is evaluated.
     """
-    return _first_argument(kind, generic, typing.get_origin(kind) or kind)
-
-
-def _first_argument(base: Any, generic: Any, owner: type) -> Any:
-    """Return that argument as one base of ``owner`` gives it. It may contain the type variables of ``owner``."""
     origin = typing.get_origin(base) or base
     if not (isinstance(origin, type) and issubclass(origin, generic)):
         return Any
@@ -126,7 +122,7 @@ def _first_argument(base: Any, generic: Any, owner: type) -> Any:
         hint = vars(generic)["__parameters__"][0]
     for inner in vars(origin).get("__orig_bases__", origin.__bases__):
         if hint is Any:
-            hint = _first_argument(inner, generic, origin)
+            hint = first_argument(inner, generic, origin)
 
     # The other arguments are not evaluated, since they may need names that only type checkers import.
     needed = (hint,) if isinstance(hint, typing.TypeVar) else getattr(hint, "__parameters__", ())

@@ -394,6 +394,13 @@ def test_query_whose_type_cannot_be_resolved_is_refused_with_that_reason() -> No
         zc.declare_raft_types(client_queries=derived(zc.Query, "Missing"))
 
 
+@pytest.mark.parametrize("inherited", [object, int, list[Job | Receipt]])
+def test_query_that_gives_its_own_type_does_not_get_that_of_an_earlier_base(inherited: Any) -> None:
+    query = make_dataclass("Narrow", [], bases=(derived(zc.Query, inherited), zc.Query[list[Job]]), frozen=True)
+    codec = zc.declare_raft_types(client_queries=query).result_codec(query())
+    assert codec.encode([Job("a")]) == zc.declare_raft_types(response=list[Job]).encode_response([Job("a")])
+
+
 def test_query_with_type_arguments_is_refused_with_the_cure() -> None:
     with pytest.raises(TypeError, match=r"derive a class from Get\[Job\]"):
         zc.declare_raft_types(client_queries=Get[Job])
