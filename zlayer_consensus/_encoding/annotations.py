@@ -113,7 +113,7 @@ def first_argument(base: Any, generic: Any, owner: type) -> Any:
     :param owner: the class that gives the ``X``. The result may contain its type variables.
     :raises NameError: if a name is not defined. Any other exception is possible, too, since the text is evaluated.
     """
-    origin = typing.get_origin(base) or base
+    origin, arguments = _origin_and_arguments(base)
     if not (isinstance(origin, type) and issubclass(origin, generic)):
         return Any
 
@@ -126,8 +126,16 @@ def first_argument(base: Any, generic: Any, owner: type) -> Any:
 
     # The other arguments are not evaluated, since they may need names that only type checkers import.
     needed = (hint,) if isinstance(hint, typing.TypeVar) else getattr(hint, "__parameters__", ())
-    given = zip(getattr(origin, "__parameters__", ()), typing.get_args(base), strict=False)
+    given = zip(getattr(origin, "__parameters__", ()), arguments, strict=False)
     return bound(hint, {variable: _evaluated(each, owner) for variable, each in given if variable in needed})
+
+
+def _origin_and_arguments(kind: Any) -> tuple[Any, tuple[Any, ...]]:
+    """Split a ``Class[X]``. For a model of pydantic, that is a subclass, which ``typing`` does not take apart."""
+    of_model = getattr(kind, "__pydantic_generic_metadata__", {})
+    if of_model.get("origin"):
+        return of_model["origin"], of_model["args"]
+    return typing.get_origin(kind) or kind, typing.get_args(kind)
 
 
 def _evaluated(hint: Any, owner: type) -> Any:

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Generic, TypeVar, assert_type
 
 import pytest
 import treq
+from pydantic import BaseModel
 from treq.client import HTTPClient
 from twisted.internet.task import Cooperator
 from twisted.web.client import FileBodyProducer
@@ -383,6 +384,26 @@ def test_type_of_a_result_can_be_in_quotes_and_come_from_a_generic_base() -> Non
         for caller in (cluster.at(2), cluster.client()):
             for call in (caller.query, caller.wait_until):
                 assert [call(Find(0)), call(GetJob(0))] == [Job("a")] * 2
+
+
+class ModelStep(BaseModel, zc.Command[T], Generic[T]):
+    pass
+
+
+class ModelGet(BaseModel, zc.Query[T], Generic[T]):
+    pass
+
+
+def test_type_of_a_result_can_come_from_a_generic_model_of_pydantic() -> None:
+    class HireOne(ModelStep[Job]):
+        pass
+
+    class GetOne(ModelGet[Job]):
+        pass
+
+    types = zc.declare_raft_types(HireOne, client_queries=GetOne)
+    assert types.response_codec(HireOne()).copy(Job("a")) == Job("a")
+    assert types.result_codec(GetOne()).copy(Job("a")) == Job("a")
 
 
 def derived(generic: Any, *arguments: Any) -> Any:
