@@ -222,6 +222,26 @@ def test_post_init_of_both_bases_runs_if_the_first_calls_super() -> None:
         assert cluster.read_state(lambda app: (app.leases, app.sessions)) == (1, 2)
 
 
+def test_mixin_may_look_for_the_next_post_init_with_getattr() -> None:
+    ran = []
+
+    class Leases:
+        def __post_init__(self) -> None:
+            ran.append("leases")
+            getattr(super(), "__post_init__", lambda: None)()
+
+    class Sessions:
+        def __post_init__(self) -> None:
+            ran.append("sessions")
+
+    @dataclass
+    class App(Leases, Sessions, zc.Replicated):
+        pass
+
+    App()
+    assert ran == ["leases", "sessions"]
+
+
 def test_bases_may_have_equal_constants() -> None:
     type("App", tuple(part(name, LIMIT=int("1000"), KINDS=tuple("ab")) for name in ("Leases", "Sessions")), {})
     with pytest.raises(TypeError, match="inherits LIMIT"):

@@ -228,7 +228,12 @@ def _check_bases(cls: type) -> None:
 def _calls_super(method: Any, name: str) -> bool:
     """Return whether a declaration is a method that passes its call on to the next base, judging by its names."""
     function = inspect.unwrap(method.function if isinstance(method, Method) else method)
-    return inspect.isfunction(function) and {"super", name} <= set(function.__code__.co_names)
+    if not inspect.isfunction(function):
+        return False
+
+    code = function.__code__
+    has_name = name in code.co_names or name in code.co_consts  # the latter for getattr(super(), "name", ...)
+    return has_name and "super" in code.co_names
 
 
 def _may_hide(first: object, hidden: object) -> bool:
