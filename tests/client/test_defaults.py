@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter, deque
 from dataclasses import field, make_dataclass
 from datetime import date
+from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
 
@@ -193,6 +194,15 @@ def test_call_that_fits_only_without_its_defaults_is_sent_without(at_node: Any, 
     with start(at_node) as cluster, cluster.client(at_client.application) as client:
         assert client.propose(at_client.Pay(prices=prices)).number == 1
         assert client.query(at_client.Echo(prices=prices)).number == 1
+
+
+def test_default_that_is_too_large_a_number_for_a_client_is_left_out() -> None:
+    default = Decimal("1e999999")
+    spend = declare("Spend", ("limit", Decimal, default))
+    types = zc.declare_raft_types(spend, client_commands=spend)
+    own = SimpleNamespace(application=function_application([], lambda _, command: command.limit == default, types))
+    with start(own, size=1) as cluster, cluster.client() as client:
+        assert client.propose(spend()) is True
 
 
 def test_command_that_is_too_large_anyway_is_refused() -> None:

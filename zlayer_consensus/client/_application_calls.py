@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from .._calls.read_sets import LiveResult
 from .._calls.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
@@ -28,6 +28,8 @@ from ._live_queries import LiveQueries
 _T = TypeVar("_T")
 _Send: TypeAlias = Callable[[bytes, float], Awaitable[_T]]
 """Sends an encoded call, with as many attempts as fit into a number of seconds."""
+_OTHER_LIMITS: Final = ("nested deeper than", "a Decimal can have")
+"""The texts with which a node refuses a value for a limit that does not concern the size of the whole call."""
 
 
 class ApplicationCalls:
@@ -147,7 +149,7 @@ def _refused_defaults(codec: TypedCodec, data: bytes, error: ConsensusError) -> 
     unknown = codec.find_unknown_default(data, error.problem)
     if unknown is not None:
         return [unknown]
-    if is_too_large(error) or "nested deeper than" in error.problem:
+    if is_too_large(error) or any(text in error.problem for text in _OTHER_LIMITS):
         return codec.default_fields
     return []
 
