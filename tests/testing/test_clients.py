@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from typing import Any, assert_type
 
 import pytest
@@ -66,10 +67,18 @@ def test_client_at_a_member_asks_no_other_and_finds_it_after_a_restart(cluster: 
         second.status()
 
 
+@dataclass
+class NoSuchItem(errors.DomainError):
+    """Its generated constructor does not call that of ``DomainError``, so an instance has no ``reason``."""
+
+    name: str
+
+
 @pytest.mark.parametrize(
     ("error", "status", "code"),
     [
         (errors.DomainError("sold_out"), 409, "sold_out"),
+        (NoSuchItem("tea"), 409, "NoSuchItem"),
         (errors.DomainError("forbidden"), 403, "forbidden"),
         (errors.OutcomeUnknown("no result"), 504, "outcome_unknown"),
     ],

@@ -152,6 +152,7 @@ class HttpRequest:
         :meta private:
         """
         error = failure.value
-        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
+        # A refusal that is a dataclass has no reason, because its constructor does not call that of DomainError.
+        if isinstance(error, RequestRefused | DomainError) and getattr(error, "reason", "") == "forbidden":
             return Failure(self.forbid(error))
         return failure

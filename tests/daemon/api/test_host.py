@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from prometheus_client.core import GaugeMetricFamily
@@ -98,6 +99,18 @@ class RouteTests(HostTestCase):
         self.start_with(setup)
         statuses = [self.send("GET", f"/refuse?{reason}")[0] for reason in ("missing", "forbidden", "other")]
         self.assertEqual(statuses, [404, 403, 409])
+
+    def test_refusal_that_is_a_dataclass_gets_409(self) -> None:
+        @dataclass
+        class NoSuchNote(zc.DomainError):
+            number: int
+
+        def refuse(request: HttpRequest) -> HttpResponse:
+            raise NoSuchNote(7)
+
+        self.start_with(lambda host: host.add_route("GET", "/refuse", OPEN, refuse))
+        status, body = self.send("GET", "/refuse")
+        self.assertEqual((status, json.loads(body)["attributes"]), (409, {"number": 7}))
 
     def test_route_that_returns_no_response_gets_500_and_is_logged(self) -> None:
         wrong: Any = lambda request: b"text"  # noqa: E731

@@ -14,6 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from .... import errors
+from ...._encoding.refusals import parts_of
 from ...._encoding.typed import has_long_json, plain_to_json
 from ...._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
 from ....node import ConsensusNode
@@ -85,7 +86,7 @@ class ErrorResponses:
             _log.failure("{target!r} failed", Failure(error), target=target.decode("latin-1"))
             error = errors.InternalError()
         elif isinstance(error, errors.DomainError):
-            error = errors.for_python(error)
+            error = errors.for_python(_complete(error))
         elif isinstance(error, errors.SnapshotFailed) and not (head and self.may_read(head)):
             error = errors.SnapshotFailed(error.index, HIDDEN)
         elif isinstance(error, errors.MemberUnfit) and not (head and self.may_read(head)):
@@ -144,6 +145,17 @@ class DirectResource(Resource):
         request.notifyFinish().addErrback(lambda _: waiting.cancel())
         _ = waiting.addBoth(finish)
         return NOT_DONE_YET
+
+
+def _complete(error: errors.DomainError) -> errors.DomainError:
+    """Return a refusal that has a reason and details.
+
+    One that comes straight from a page or from a query function may lack them, because its constructor need not call
+    that of ``DomainError``. That of a dataclass does not.
+    """
+    if hasattr(error, "reason") and hasattr(error, "details"):
+        return error
+    return errors.DomainError(*parts_of(error))
 
 
 def _api_error(error: errors.ConsensusError, node: ConsensusNode | None, statuses: Mapping[str, int]) -> ApiError:
