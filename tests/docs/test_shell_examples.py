@@ -150,7 +150,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         """The reader saves files, pastes commands, runs those that init prints, and sees the worker do each job."""
         machines = Machines()
         self.addCleanup(machines.close)
-        text, steps, files = PAGES["tutorial"].read_text(encoding="utf-8"), [], dict[str, str]()
+        text, steps, files = PAGES["job-queue"].read_text(encoding="utf-8"), [], dict[str, str]()
         for name, diff, console, indented in re.findall(
             r"(?:as\s``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
         ):
@@ -173,7 +173,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}cat jobs.log", timeout=300)
         expected = [" 1 passed", *(f"^working on {each}$" for each in ("hello", "urgent", "deployed", "changed"))]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
-        [shown] = [output for _, output in examples("tutorial") if output]
+        [shown] = [output for _, output in examples("job-queue") if output]
         for line in shown.splitlines():  # two programs print these, in any order
             self.assertRegex(printed, re.sub(r"\w*\d\w*", r"\\w+", re.escape(line)).replace("…", ".*"))
         self.assertIn("the deploy has ended with 9", printed)
@@ -263,7 +263,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
-        self.follow("http-api", "etcd-protocol", "client", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
+        self.follow("http-api", "etcd-protocol", "keys", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*/*.{{py,tac}} ."
@@ -282,7 +282,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             zconsensus dev seats:Seats >dev.log &
             until grep -q 'is ready' dev.log; do sleep 0.2; done
         """
-        self.follow("application-clients", before=before)
+        self.follow("clients", before=before)
 
     def paste(self, page: str, files: Mapping[str, str], meanwhile: Mapping[str, str], after: str = "") -> str:
         """Save files, and run the commands of a page without any further wait or retry; return what they print.
