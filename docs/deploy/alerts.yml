@@ -266,7 +266,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The release of {{ $labels.instance }} has failed its probation"
-          runbook: "Change an application (docs/howto/upgrades.rst)"
+          runbook: "Change a running class (docs/howto/upgrades.rst)"
 
       - alert: ZconsensusMigrationAwaited
         expr: zconsensus_problem{kind="migration_awaited"} == 1
@@ -274,7 +274,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Writes to {{ $labels.job }} wait for a member with a migration that its leader lacks"
-          runbook: "Change an application (docs/howto/upgrades.rst)"
+          runbook: "Change a running class (docs/howto/upgrades.rst)"
 
       - alert: ZconsensusVoidEntry
         expr: max by (job) (zconsensus_problem{kind="void_entry"}) == 1

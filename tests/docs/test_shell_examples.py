@@ -277,12 +277,19 @@ class DocumentedCommandTests(SynchronousTestCase):
         """
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
-    def test_calls_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
+    def test_calls_of_a_state_machine_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
+        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/stock_v2.py .
+            zconsensus dev stock_v2:application >dev.log &
+            until grep -q 'is ready' dev.log; do sleep 0.2; done
+        """
+        self.follow("clients", before=before)
+
+    def test_calls_of_a_class_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
         before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/classes/seats.py .
             zconsensus dev seats:Seats >dev.log &
             until grep -q 'is ready' dev.log; do sleep 0.2; done
         """
-        self.follow("clients", before=before)
+        self.follow("class-clients", before=before)
 
     def paste(self, page: str, files: Mapping[str, str], meanwhile: Mapping[str, str], after: str = "") -> str:
         """Save files, and run the commands of a page without any further wait or retry; return what they print.

@@ -100,7 +100,7 @@ class ErrorHandlersOfExamplesTests(SynchronousTestCase):
             (errors.ConversionError("command", "add", "expected int"), None),
             (errors.CallFailed("KeyError", "1"), None),
         ]
-        for name in ("flask_seats", "fastapi_counter", "shop", "board_site"):
+        for name in ("flask_stock", "fastapi_stock", "flask_seats", "fastapi_counter", "shop", "board_site"):
             for error, status in statuses:
                 self.assertEqual(self.status_for(example(name).app, error), status, (name, error))
 

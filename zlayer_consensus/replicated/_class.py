@@ -120,7 +120,7 @@ class Replicated(Describable):
         return timers
 
     def on_new_cluster(self) -> None:
-        """Override this to change the state when a cluster was restored from a backup; see :ref:`new-cluster`.
+        """Override this to change the state when a cluster was restored from a backup; see :ref:`class-new-cluster`.
 
         It runs like a migration, before any command. Call ``super().on_new_cluster()``, so that other bases run, too.
         """
