@@ -23,6 +23,7 @@ from ._coordination import measure_coordination
 from ._idle import measure_idle
 from ._indexes import measure_indexes
 from ._large_states import measure_large_states
+from ._libraries import measure_libraries
 from ._live_queries import measure_live_queries
 from ._log_store import measure_log_store
 from ._lost_leader import measure_lost_leaders
@@ -92,6 +93,8 @@ def _measure(part: str, home: str, options: argparse.Namespace) -> Iterator[Row]
     """Measure one part, at full size or quickly."""
     quick, seconds = options.quick, options.seconds
     match part:
+        case "libraries":
+            yield from measure_libraries(home, 1 if quick else options.rounds, seconds / 5 if quick else seconds)
         case "toolkit":
             yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds, options.against)
         case "states":

@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 from importlib.util import find_spec
 from typing import Any, Final
 
-from tests.kits.real_nodes.clusters import MeasuredCluster, ZLayer, request_json, wait_for
-from tests.kits.system import child_environment, free_ports
+from tests.kits.real_nodes.clusters import ZLayer, request_json
 
 from ._measure import OURS, Meter, Row, measure_in_rounds
+from ._programs import Programs
 
 __all__ = ["OUTSTANDING", "Embedded", "measure_outstanding", "measure_proposals", "missing_pysyncobj"]
 
@@ -41,54 +37,6 @@ class Embedded(ZLayer):
         return request_json(self.address(node), "/app", [outstanding, seconds], timeout=seconds + 60)
 
 
-class _PySyncObj(MeasuredCluster):
-    """Three processes with PySyncObj, which keep their journals in files."""
-
-    nodes = 3
-
-    def __init__(self, directory: str) -> None:
-        os.makedirs(directory)
-        addresses = [f"127.0.0.1:{port}" for port in free_ports(self.nodes)]
-        self._processes = [
-            subprocess.Popen(
-                [
-                    sys.executable,
-                    "-m",
-                    "benchmarks._pysyncobj",
-                    os.path.join(directory, f"journal{number}"),
-                    address,
-                ]
-                + [each for each in addresses if each != address],
-                env=child_environment(),
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                text=True,
-            )
-            for number, address in enumerate(addresses)
-        ]
-
-    def pid(self, node: int) -> int:
-        return self._processes[node].pid
-
-    def leader(self) -> int:
-        return wait_for(lambda: [node for node in range(self.nodes) if self._call(node, [])])[0]
-
-    def propose(self, node: int, outstanding: int, seconds: float) -> Any:
-        return self._call(node, [outstanding, seconds])
-
-    def _call(self, node: int, request: list[Any]) -> Any:
-        process = self._processes[node]
-        assert process.stdin is not None and process.stdout is not None
-        process.stdin.write(json.dumps(request) + "\n")
-        process.stdin.flush()
-        return json.loads(process.stdout.readline())
-
-    def stop(self) -> None:
-        for process in self._processes:
-            process.kill()
-            process.communicate()
-
-
 def missing_pysyncobj() -> str:
     """Return installation advice if PySyncObj is not installed, and otherwise an empty string."""
     return "" if find_spec("pysyncobj") else "PySyncObj is not installed; `make venv` does it"
@@ -100,7 +48,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
     :param directory: for the data of all clusters.
     :param against: another checkout, whose nodes are measured as well.
     """
-    clusters: dict[str, Embedded | _PySyncObj] = {}
+    clusters: dict[str, Embedded | Programs] = {}
     with ExitStack() as stack:
         clusters[OURS] = stack.enter_context(Embedded(f"{directory}/here"))
         clusters[OURS].leader()  # wait, or the next cluster may pick the same ports
@@ -108,7 +56,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
             other = stack.enter_context(Embedded(f"{directory}/against", against))
             clusters[f"version {other.status(other.leader())['version']}"] = other
         if not missing_pysyncobj():
-            clusters["PySyncObj"] = stack.enter_context(_PySyncObj(f"{directory}/pysyncobj"))
+            clusters["PySyncObj"] = stack.enter_context(Programs(f"{directory}/pysyncobj", "_pysyncobj", "defaults"))
         for count in OUTSTANDING:
             measure = partial(measure_outstanding, outstanding=count, seconds=seconds, may_fail=True)
             for row in measure_in_rounds(clusters, rounds, measure):
@@ -116,7 +64,7 @@ def measure_proposals(directory: str, rounds: int, seconds: float, against: str 
 
 
 def measure_outstanding(
-    cluster: Embedded | _PySyncObj, outstanding: int, seconds: float, may_fail: bool = False, at_follower: bool = False
+    cluster: Embedded | Programs, outstanding: int, seconds: float, may_fail: bool = False, at_follower: bool = False
 ) -> dict[str, float]:
     """Measure one round, after a warm-up.
 

@@ -1,20 +1,22 @@
-"""A node of PySyncObj in a process of its own.
-
-``python -m benchmarks._pysyncobj JOURNAL ADDRESS OTHER_ADDRESS ...`` reads lines of JSON: with
-``[outstanding, seconds]`` it proposes for this time and prints the summary, with ``[]`` it prints whether it leads.
-"""
+"""A program with a node of PySyncObj, for :class:`._programs.Programs`."""
 
 from __future__ import annotations
 
 import importlib
 import json
 import sys
-from typing import Any
+from typing import Any, Final
 
 from ._outstanding import COMMAND, Outstanding
 
+_SETUPS: Final[dict[str, dict[str, object]]] = {
+    "defaults": {},
+    "unbatched": {"appendEntriesUseBatch": False},
+    "short-periods": {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002},
+}
 
-def main(journal: str, address: str, *others: str) -> None:
+
+def main(setup: str, journal: str, address: str, *others: str) -> None:
     """Run the node until standard input ends."""
     # Imported by name, because it has no type stubs.
     library: Any = importlib.import_module("pysyncobj")
@@ -23,7 +25,7 @@ def main(journal: str, address: str, *others: str) -> None:
         """Counts commands, as the application of the other cluster does."""
 
         def __init__(self) -> None:
-            super().__init__(address, list(others), library.SyncObjConf(journalFile=journal))
+            super().__init__(address, list(others), library.SyncObjConf(journalFile=journal, **_SETUPS[setup]))
             self.count = self.length = 0
 
         @library.replicated  # type: ignore[untyped-decorator]
@@ -48,13 +50,20 @@ def main(journal: str, address: str, *others: str) -> None:
 
         total.add(COMMAND, callback=callback)
 
+    def role() -> str:
+        # Without a connection between the followers, a failover would include the time until they try again.
+        is_connected = all(total.isNodeConnected(other) for other in total.otherNodes)
+        if not (is_connected and total.isReady()):
+            return "starting"
+        return "leader" if total._isLeader() else "follower"
+
     for line in sys.stdin:
         if request := json.loads(line):
             count, seconds = request
             errors.clear()
             Outstanding(propose, count, seconds, lambda summary: respond(summary | {"failed": len(errors)}))
         else:
-            respond(total.isReady() and total._isLeader())
+            respond(role())
 
 
 if __name__ == "__main__":

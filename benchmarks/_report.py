@@ -18,6 +18,7 @@ import attrs
 from tests import ROOT
 
 from ._chart import Panel, draw, thousands
+from ._libraries import LIBRARY_CALLERS
 from ._measure import OURS, Row
 from ._payments import CALLERS, WORKERS
 from ._readme import README, with_table
@@ -63,6 +64,14 @@ _COSTS: Final = (
 )
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "libraries": (
+        Column("library", "cluster", 45),
+        Column("syncs", "syncs", 5),
+        *(Column(f"{thousands(count)} at a time", f"per_second_{count}") for count in LIBRARY_CALLERS),
+        Column("after kill -9 (s)", "failover_s"),
+        Column("repeated", "failed"),
+        Column("steal (%)", "steal_percent"),
+    ),
     "toolkit": (
         Column("callers", "callers"),
         Column("at", "at"),

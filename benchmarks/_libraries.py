@@ -1,0 +1,79 @@
+"""The same state machine in this toolkit and in PySyncObj: writes per second, and the pause after ``kill -9``."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Iterator
+from functools import partial
+from typing import Final, NamedTuple
+
+from ._measure import OURS, Row, measure_in_rounds
+from ._programs import Programs
+from ._propose import measure_outstanding, missing_pysyncobj
+
+__all__ = ["IN_STOCK_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measure_libraries"]
+
+LIBRARY_CALLERS: Final = (1, 64, 1000)
+IN_STOCK_SITE: Final = f"{OURS}, HttpNetwork in a stock Site"
+OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
+
+
+class Setup(NamedTuple):
+    """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk."""
+
+    module: str
+    settings: str
+    syncs: bool
+
+
+SETUPS: Final = {
+    IN_STOCK_SITE: Setup("_from_parts", "http", syncs=True),
+    OVER_STREAMS: Setup("_from_parts", "stream", syncs=True),
+    "PySyncObj, with its defaults": Setup("_pysyncobj", "defaults", syncs=False),
+    "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),
+    "PySyncObj, with its periods at 2 ms": Setup("_pysyncobj", "short-periods", syncs=False),
+}
+
+
+def measure_libraries(directory: str, rounds: int, seconds: float) -> Iterator[Row]:
+    """Yield a row with the medians for each setup."""
+    setups = dict(SETUPS)
+    if missing_pysyncobj():
+        setups = {name: setup for name, setup in setups.items() if name.startswith(OURS)}
+
+    measure = partial(_measure_round, os.path.join(directory, "cluster"), seconds)
+    for row in measure_in_rounds(setups, rounds, measure):
+        yield row | {"syncs": "yes" if setups[row["cluster"]].syncs else "no"}
+
+
+def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, float]:
+    """Start a cluster, measure it, and kill its leader.
+
+    Only one cluster runs at a time, because an idle one that polls every 2 ms would slow the others down.
+    """
+    figures: dict[str, float] = {"failed": 0}
+    with Programs(directory, setup.module, setup.settings) as cluster:
+        for count in LIBRARY_CALLERS:
+            found = measure_outstanding(cluster, count, seconds, may_fail=True)
+            figures[f"per_second_{count}"] = found["per_second"]
+            figures["failed"] += found.get("failed", 0)
+
+        figures["failover_s"] = _kill_leader(cluster)
+
+    shutil.rmtree(directory)
+    return figures
+
+
+def _kill_leader(cluster: Programs) -> float:
+    """Return the seconds from the leader's death until a write at another node is acknowledged."""
+    # A write at each node makes sure that none is still working off the earlier load.
+    for node in range(cluster.nodes):
+        cluster.propose(node, 1, 0)
+
+    leader = cluster.leader()
+    killed = time.monotonic()
+    cluster.kill(leader)
+    cluster.propose((leader + 1) % cluster.nodes, 1, 0)
+    return time.monotonic() - killed
