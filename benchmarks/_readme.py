@@ -1,40 +1,87 @@
-"""The table in the README, from the saved results."""
+"""The figures in the README and in the sentences of the manual, from the saved results."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from tests import ROOT
 
+from ._libraries import IN_STOCK_SITE, LIBRARY_CALLERS, OVER_STREAMS, SETUPS
 from ._measure import OURS, Row
 
-__all__ = ["README", "with_table"]
+__all__ = ["pages"]
 
-README: Final = ROOT / "README.md"
-_HEADING: Final = "Three nodes, two cores; compare only within rows"
+_README: Final = ROOT / "README.md"
+_MANUAL_PAGES: Final = (ROOT / "docs/tutorials/toolkit.rst", ROOT / "docs/concepts/performance.rst")
+"""The pages that say, like the README, how much faster streams are."""
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
 
-def with_table(text: str, results: Mapping[str, Any]) -> str:
-    """Return the text of the README with the table for these results."""
-    [former] = re.findall(rf"(?m)^\| {_HEADING} .*\n(?:\|.*\n)+", text)
-    return text.replace(former, "".join(f"| {' | '.join(line)} |\n".replace("  ", " ") for line in _lines(results)))
+def pages(results: Mapping[str, Any]) -> dict[Path, str]:
+    """Return the text of each page that has figures in it, with the figures of these results.
+
+    :raises LookupError: if a result is missing.
+    """
+    texts = {path: _with_gain_of_streams(path, results) for path in (_README, *_MANUAL_PAGES)}
+    for lines in (_beside_libraries(results), _beside_services(results)):
+        texts[_README] = _with_table(texts[_README], lines)
+    return texts
 
 
-def _lines(results: Mapping[str, Any]) -> list[list[str]]:
-    def find(part: str, cluster: str = "", **values: object) -> Row:
-        rows: list[Row] = results.get(part, {}).get("rows", [])
-        for row in rows:
-            if row.get("cluster", "").startswith(cluster) and values.items() <= row.items():
-                return row
-        raise LookupError(f"the README needs a row with {cluster} {values} from the part {part} of the benchmark")
+def _with_gain_of_streams(path: Path, results: Mapping[str, Any]) -> str:
+    streams = _find(results, "libraries", OVER_STREAMS)
+    requests = _find(results, "libraries", IN_STOCK_SITE)
+    gain = streams["per_second_1"] / requests["per_second_1"]
 
-    def of_toolkit() -> str:
-        rates = [find("toolkit", "typed, HTTP", callers=count)["per_second"] for count in (1, 1000)]
-        return " / ".join(f"{_two_digits(each):,g}" for each in rates)
+    sentence = r"(For\sone\scaller,\sstreams\sare\s)\S+"
+    text, count = re.subn(sentence, rf"\g<1>{gain:.1f}", path.read_text(encoding="utf-8"))
+    if not count:
+        raise ValueError(f"{path} no longer has the sentence that says how much faster streams are")
+    return text
+
+
+def _with_table(text: str, lines: list[list[str]]) -> str:
+    """Replace the table that has the same first heading."""
+    [former] = re.findall(rf"(?m)^\| {re.escape(lines[0][0])} .*\n(?:\|.*\n)+", text)
+    return text.replace(former, "".join(f"| {' | '.join(line)} |\n".replace("  ", " ") for line in lines))
+
+
+def _find(results: Mapping[str, Any], part: str, cluster: str = "", **values: object) -> Row:
+    rows: list[Row] = results.get(part, {}).get("rows", [])
+    for row in rows:
+        if row.get("cluster", "").startswith(cluster) and values.items() <= row.items():
+            return row
+    raise LookupError(f"the README needs a row with {cluster} {values} from the part {part} of the benchmark")
+
+
+def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
+    rows = [_find(results, "libraries", name) for name in SETUPS]
+
+    # The rows name classes, a function and a setting, which the README shows as code.
+    code = r"\b(\w+Network|Site|raft_site|\w+=\w+)\b"
+    columns = [
+        [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
+        [row["syncs"] for row in rows],
+        *(_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
+        _cells([[row["failover_s"] for row in rows]], min),
+    ]
+    headings = [
+        "A state machine on three processes, with the callers at the leader",
+        "Syncs to disk",
+        "Writes per second: 1 caller",
+        *(f"{count:,}" for count in LIBRARY_CALLERS[1:]),
+        "Seconds until a write after `kill -9`",
+    ]
+    return [headings, ["---"] * len(headings), *(list(line) for line in zip(*columns, strict=True))]
+
+
+def _beside_services(results: Mapping[str, Any]) -> list[list[str]]:
+    find = partial(_find, results)
 
     def of_class(call: str, way: str) -> list[str]:
         rows = find("payments", OURS, call=call, way="fields"), find("payments", "PostgreSQL", call=call, way=way)
@@ -52,9 +99,12 @@ def _lines(results: Mapping[str, Any]) -> list[list[str]]:
     peers = find("payments", "PostgreSQL"), find("idle", "etcd")
     pauses = [[find("kills", name, failure=failure)["p50_s"] for name in stores] for failure in ("killed", "silent")]
     return [
-        [_HEADING, OURS, *(row["cluster"].rpartition(".")[0] for row in peers)],
+        [
+            "Three nodes, two cores; compare only within rows",
+            OURS,
+            *(row["cluster"].rpartition(".")[0] for row in peers),
+        ],
         ["---"] * 4,
-        ["A state machine's writes per second: 1 / 1,000 callers", of_toolkit(), "", ""],
         ["A class's writes per second: 1 / 256 callers", *of_class("payment", "statements")],
         ["The same, against a stored function", *of_class("payment", "stored function")],
         ["A class's reads", *of_class("lookup", "statements")],
@@ -65,12 +115,13 @@ def _lines(results: Mapping[str, Any]) -> list[list[str]]:
     ]
 
 
-def _cells(pairs: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
-    """Return a cell with our figure of each pair, and one with the peer's: two digits, and a clear winner in bold."""
+def _cells(contests: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
+    """Return a cell for each system, with its figure in each contest: two digits, and a clear winner in bold."""
     shown = []
-    for pair in pairs:
-        rounded = [_two_digits(each) for each in pair]
-        winner = best(rounded) if max(rounded) > min(rounded) * (1 + _NOISE) else None
+    for figures in contests:
+        rounded = [_two_digits(each) for each in figures]
+        best_two = sorted(rounded, reverse=best is max)[:2]
+        winner = best(best_two) if max(best_two) > min(best_two) * (1 + _NOISE) else None
         shown.append([f"**{each:,g}**" if each == winner else f"{each:,g}" for each in rounded])
     return [" / ".join(cell) for cell in zip(*shown, strict=True)]
 

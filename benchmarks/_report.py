@@ -21,7 +21,7 @@ from ._chart import Panel, draw, thousands
 from ._libraries import LIBRARY_CALLERS
 from ._measure import OURS, Row
 from ._payments import CALLERS, WORKERS
-from ._readme import README, with_table
+from ._readme import pages
 
 __all__ = ["DIRECTORY", "TABLES", "cells", "load", "render", "save", "write"]
 
@@ -259,7 +259,8 @@ def write() -> None:
     for name, text in render(load()).items():
         (DIRECTORY / name).write_text(text, encoding="utf-8")
     try:
-        README.write_text(with_table(README.read_text(encoding="utf-8"), load()), encoding="utf-8")
+        for path, text in pages(load()).items():
+            path.write_text(text, encoding="utf-8")
     except LookupError as error:  # the benchmark goes on without a peer that is not installed
         print(f"Left out: {error}", file=sys.stderr)
 

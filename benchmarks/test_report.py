@@ -4,7 +4,7 @@ from xml.etree import ElementTree
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from ._readme import README, with_table
+from ._readme import pages
 from ._report import DIRECTORY, load, render
 
 
@@ -14,9 +14,10 @@ class ReportTests(SynchronousTestCase):
             found = (DIRECTORY / name).read_text(encoding="utf-8")
             self.assertEqual(found, text, f"{name} is out of date: run python -m benchmarks._report")
 
-    def test_table_in_the_readme_matches_the_saved_results(self) -> None:
-        text = README.read_text(encoding="utf-8")
-        self.assertEqual(text, with_table(text, load()), "run python -m benchmarks._report")
+    def test_figures_in_the_readme_and_in_sentences_match_the_saved_results(self) -> None:
+        for path, text in pages(load()).items():
+            found = path.read_text(encoding="utf-8")
+            self.assertEqual(found, text, f"{path.name} is out of date: run python -m benchmarks._report")
 
     def test_charts_are_well_formed_xml(self) -> None:
         for name, text in render(load()).items():

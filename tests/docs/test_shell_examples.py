@@ -323,15 +323,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         [durable] = re.findall(r"(?s)```python\n(    .*?)```", text)
         self.assertEqual(len(files) + 1, text.count("```python"))
         files["durable.py"] = re.sub(r"    log_store = .*\n.*\n", durable, files["quickstart.py"])
-        in_the_text = """
-            python quickstart.py; python durable.py; python durable.py
-            unset ZCONSENSUS_CONFIG
-            zconsensus dev counter:Counter >dev.log &
-            zconsensus status --wait >/dev/null
-            zconsensus propose add '{"step": 5}'
-        """
+        in_the_text = "python quickstart.py; python durable.py; python durable.py"
         printed = self.paste("README", files, {}, in_the_text).replace("\0", "")
-        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n3\n6$", "^5$"]
+        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n3\n6$"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
 
