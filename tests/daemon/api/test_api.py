@@ -28,9 +28,9 @@ from zlayer_consensus.status import DigestStatus, LoopStatus, Problem
 
 class StatusTests(ApiTestCase):
     def test_status_reports_the_state_digest_comparison(self) -> None:
-        self.node.digest = DigestStatus("kind", 128, 64, "", 2, 32, 96, 160)
+        self.node.digest = DigestStatus("kind", 128, 64, "", 2, 32, 96, 160, 16)
         expected = {"kind": "kind", "index": 128, "agreed": 64, "alarm": "", "alarms": 2}
-        expected |= {"started_after": 32, "compared": 96, "hashing": 160}
+        expected |= {"started_after": 32, "compared": 96, "hashing": 160, "differed": 16}
         self.assertEqual(self.request("GET", "/v1/status").json["digest"], expected)
 
     def test_problem_metric_disappears_with_the_problem(self) -> None:
