@@ -1,4 +1,7 @@
-"""Stands in for Kubernetes: runs the manual's commands, and the pods of the StatefulSet in ``kubernetes.yaml``."""
+"""Stands in for Kubernetes: runs the manual's commands, and the pods of the StatefulSet in a Kustomize base.
+
+It does not roll the pods when their image or their configuration changes; a scenario restarts them itself.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,17 @@ zconsensus() {{ {shlex.quote(sys.executable)} -m zlayer_consensus.cli "$@"; }}
 kubectl() {{ local command; echo "${{@@Q}}" >&$API; read -r -u $API command; eval "$command"; }}
 """
 """``kubectl`` sends its arguments to :meth:`Kubernetes.shell`, and runs the command that comes back."""
+
+
+def _kustomize(base: Path) -> dict[str, Any]:
+    """Return the objects of a Kustomize base by their kind, with the ConfigMap that it generates."""
+    kustomization = yaml.safe_load((base / "kustomization.yaml").read_text("utf-8"))
+    [resources] = kustomization["resources"]
+    objects = {each["kind"]: each for each in yaml.safe_load_all((base / resources).read_text("utf-8"))}
+
+    [generator] = kustomization["configMapGenerator"]
+    objects["ConfigMap"] = {"data": {name: (base / name).read_text("utf-8") for name in generator["files"]}}
+    return objects
 
 
 class Kubernetes:
@@ -62,11 +76,9 @@ class Kubernetes:
                 secret.mkdir(parents=True, exist_ok=True)
                 for file in source.iterdir() if source.is_dir() else [source]:
                     shutil.copy(file, secret)
-            case ["apply", "-f", path]:
-                self._objects = {each["kind"]: each for each in yaml.safe_load_all(Path(path).read_text("utf-8"))}
+            case ["apply", "-k", path]:
+                self._objects = _kustomize(Path(path))
                 self._scale(self._objects["StatefulSet"]["spec"]["replicas"])
-            case ["scale", "statefulset/zconsensus", option]:
-                self._scale(int(option.removeprefix("--replicas=")))
             case ["wait", *_]:
                 self.wait_for("livenessProbe")
             case ["delete", "pvc", claim]:

@@ -177,9 +177,22 @@ def edit(text: str, old: str, new: str) -> str:
     return text.replace(old, new)
 
 
+def write_base(pods: int) -> None:
+    """Write the folder ``kubernetes`` for this number of pods, with a short probation."""
+    base = shutil.copytree(DEPLOY / "kubernetes", Path("kubernetes"), dirs_exist_ok=True)
+    resources = (base / "resources.yaml").read_text(encoding="utf-8")
+    (base / "resources.yaml").write_text(edit(resources, "replicas: 3", f"replicas: {pods}"), encoding="utf-8")
+
+    config = (base / "node.toml").read_text(encoding="utf-8")
+    [third] = re.findall(r".*id = 3,.*\n", config)
+    entries = [edit(third, "id = 3", f"id = {n + 1}").replace("-2", f"-{n}") for n in range(2, pods)]
+    config = edit(config, third, "".join(entries))
+    config = edit(config, "[raft]\n", "[raft]\nprobation = 3\n")
+    (base / "node.toml").write_text(config, encoding="utf-8")
+
+
 def first_start(site: Site) -> None:
-    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
-    Path("kubernetes.yaml").write_text(edit(manifest, "[raft]\n", "[raft]\n    probation = 3\n"), encoding="utf-8")
+    write_base(pods=3)
     site.cluster.shell(manual("zconsensus certs members") + manual("zconsensus bootstrap --config /etc"))
     site.check(voters=3)
     pod = site.cluster.pods["zconsensus-1"]
@@ -206,33 +219,29 @@ def deploy_a_migration(site: Site, program: Path) -> None:
 
 def grow(site: Site) -> None:
     """Add two pods. The second time, their names are those of removed members."""
-    manifest = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
-    [third] = re.findall(r".*id = 3,.*\n", manifest)
-    entries = (edit(third, "id = 3", f"id = {n + 1}").replace("zconsensus-2", f"zconsensus-{n}") for n in (2, 3, 4))
-    manifest = edit(edit(manifest, third, "".join(entries)), "replicas: 3", "replicas: 5")
-    Path("kubernetes.yaml").write_text(manifest, encoding="utf-8")
+    write_base(pods=5)
     certificates = edit(manual("zconsensus certs members"), "-0 zconsensus-1 zconsensus-2;", "-3 zconsensus-4;")
-    apply, add = manual("member add").split("\n", 1)
-    site.cluster.shell(certificates + apply)
-    site.cluster.wait_for("livenessProbe")
+    apply, wait, add = manual("member add").split("\n", 2)
+    site.cluster.shell(f"{certificates}{apply}\n{wait}")
     site.cluster.shell(add + edit(add, "zconsensus-3", "zconsensus-4"))
     site.check(voters=5)
 
 
 def shrink(site: Site) -> None:
     """Remove two pods. A web server ends with the exit code of its node, although it is process 1."""
-    steps = manual("member remove")
-    remove, rest = edit(edit(steps, "zconsensus-3", "zconsensus-4"), "replicas=3", "replicas=4").split("\n", 1)
-    site.cluster.shell(remove)
-    expect(site.cluster.pods["zconsensus-4"].wait(), 8)
-    site.cluster.shell(rest + steps)
+    for number in (4, 3):
+        pod = f"zconsensus-{number}"
+        site.cluster.shell(edit(manual("member remove"), "zconsensus-3", pod))
+        expect(site.cluster.pods[pod].wait(), 8)
+        write_base(pods=number)
+        site.cluster.shell(edit(manual("delete pvc data-"), "zconsensus-3", pod))
     site.check(voters=3)
 
 
 def lose_all_volumes(site: Site) -> None:
     """The pods wait, and serve nothing, until a backup is restored."""
     cluster = site.cluster
-    until(lambda: cluster.shell(manual("zconsensus backup -")))
+    until(lambda: cluster.shell(manual("zconsensus backup - ")))
     saved = site.least, site.most
     site.add("zconsensus-0")  # this one is lost
 

@@ -1,48 +1,5 @@
 # Three nodes, each with a volume and a key of its own. The members are named after their pods.
 apiVersion: v1
-kind: ConfigMap
-metadata: {name: zconsensus}
-data:
-  node.toml: |
-    [node]
-    data_dir = "/var/lib/zconsensus/node"
-
-    [listen]
-    peer = "tcp:7001"
-    client = "tcp:8001"
-    allowed_hosts = ["zconsensus", "zconsensus.default.svc.cluster.local"] # the names of the service for clients
-
-    [tls.peer]
-    certificate = "/tls/certificate.pem"
-    key = "/tls/key.pem"
-    authority = "/tls/authority.pem"
-    crl = "/tls/crl.pem"
-
-    [tls.client]
-    certificate = "/tls/certificate.pem"
-    key = "/tls/key.pem"
-
-    [clients.operator]
-    token = "/tokens/operator"
-    read = [""]
-    write = [""]
-    administer = true
-
-    [clients.prometheus]
-    token = "/tokens/prometheus"
-
-    [raft]
-    replace_lost = true # a pod that comes back with an empty volume
-
-    [cluster]
-    existing = true # pods without data wait; only zconsensus bootstrap creates an empty cluster
-    members = [
-        { id = 1, name = "zconsensus-0", peer = "zconsensus-0.members:7001", client = "zconsensus-0.members:8001" },
-        { id = 2, name = "zconsensus-1", peer = "zconsensus-1.members:7001", client = "zconsensus-1.members:8001" },
-        { id = 3, name = "zconsensus-2", peer = "zconsensus-2.members:7001", client = "zconsensus-2.members:8001" },
-    ]
----
-apiVersion: v1
 kind: Service
 metadata: {name: members}
 spec:
@@ -71,7 +28,7 @@ metadata: {name: zconsensus}
 spec:
   serviceName: members
   replicas: 3
-  minReadySeconds: 40 # longer than the probation; rollout.sh watches each pod for this long, too
+  minReadySeconds: 40 # longer than the probation, and than twice the pause between digests
   podManagementPolicy: Parallel # all start at once; an update goes one by one only while the others are ready
   selector: {matchLabels: {app: zconsensus}}
   template:
