@@ -268,6 +268,13 @@ groups:
           summary: "The release of {{ $labels.instance }} has failed its probation"
           runbook: "Change a running class (docs/howto/upgrades.rst)"
 
+      - alert: ZconsensusMigrationFails
+        expr: zconsensus_problem{kind="migration_fails"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "The migration of {{ $labels.instance }} has failed its rehearsal, so the version does not rise"
+          runbook: "Change a running state machine (docs/howto/machine-changes.rst)"
+
       - alert: ZconsensusMigrationAwaited
         expr: zconsensus_problem{kind="migration_awaited"} == 1
         for: 1m

@@ -99,6 +99,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
     "ZconsensusMemberUnfit": ({'zconsensus_problem{kind="unfit"}': "_x9 1x40"}, 2, 3),
     "ZconsensusDatabaseDamaged": ({'zconsensus_problem{kind="database_damaged"}': "_x9 1x40"}, 2, 3),
     "ZconsensusReleaseFailed": ({'zconsensus_problem{kind="release_failed"}': "_x9 1x40"}, 2, 3),
+    "ZconsensusMigrationFails": ({'zconsensus_problem{kind="migration_fails"}': "_x9 1x40"}, 2, 3),
     "ZconsensusMigrationAwaited": ({'zconsensus_problem{kind="migration_awaited"}': "_x9 1x40"}, 3, 4),
     "ZconsensusVoidEntry": ({'zconsensus_problem{kind="void_entry"}': "_x9 1x40"}, 2, 3),
     "ZconsensusStatesDiffer": ({"zconsensus_state_alarms_total": "0x8 1x80"}, 2, 3),
