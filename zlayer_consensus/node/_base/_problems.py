@@ -248,7 +248,8 @@ UPGRADE_HELD_BACK: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "Commands of the new version are refused.",
-    "install the leader's release there, or remove hold_feature_levels; remove a member that is gone for good",
+    "install the leader's release there, remove hold_feature_levels, or correct a migration that fails; "
+    "remove a member that is gone for good",
     delay=60.0,
 )
 
