@@ -395,7 +395,7 @@ RAISING = {
     "self.k[http.HTTPStatus.OK] = 'x'": "k, in a key: expected int, got HTTPStatus",
     "self.fl[float('nan')] = 1.0": "could never be found again",
     "self.at[NOON] = NOON.replace(tzinfo=None, fold=1)": "needs an offset from UTC",
-    "self.x['c'].n = -1": "x['c']: negative",
+    "self.x['c'].n = -1": "x['c']: the constructor of Checked raised ValueError: negative",
     "self.x['d'].n = 3": "x['d'].square: it is not saved",
     "self.x['h'].hits += 1": "x['h'].hits: 1 would come back as 0",
     "self.anything = x = []; x.append(x)": "or in itself",
