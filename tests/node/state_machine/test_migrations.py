@@ -27,7 +27,7 @@ from zlayer_consensus import (
     declare_raft_types,
 )
 from zlayer_consensus._encoding import cbor, refusals
-from zlayer_consensus.errors import ApplyFailed, CommandRefused, CommandTooNew, TypesChanged, VersionTooOld
+from zlayer_consensus.errors import ApplyFailed, CommandRefused, CommandTooNew, DomainError, TypesChanged, VersionTooOld
 from zlayer_consensus.node import declaration_of
 from zlayer_consensus.testing import Cluster
 
@@ -455,13 +455,19 @@ class ArgumentTests(SynchronousTestCase):
             with self.subTest(text):
                 self.assertIn(text, str(self.assertRaises(kind, new.application.replace, **changes)))
 
+    def test_each_version_in_a_process_gets_its_own_refusals_although_it_is_the_previous_of_another(self) -> None:
+        new.application.replace(version=3, previous=new.application, migrate=lambda state, context: state)
+        for module in (old, new):
+            refusal = module.application.types.own_refusal(DomainError("NoSuchLease", "ip9"))
+            self.assertIs(type(refusal), module.NoSuchLease)
+
     def test_whole_package_counts_as_the_copy_unless_it_also_has_the_original(self) -> None:
-        self.patch(refusals, "_COPIES", set())
-        refusals.note_copy("shop.v1.logic", "shop.logic")
-        refusals.note_copy("bank.logic_v1", "bank.logic")
-        refusals.note_copy("one", "one")
+        others = refusals.OtherVersions()
+        others.add("shop.v1.logic", "shop.logic")
+        others.add("bank.logic_v1", "bank.logic")
+        others.add("one", "one")
         modules = ["shop.v1.errors", "shop.errors", "shop.v10", "bank.logic_v1", "bank.errors", "one"]
-        copied = [name for name in modules if refusals.is_copied(type("Refusal", (), {"__module__": name}))]
+        copied = [name for name in modules if type("Refusal", (), {"__module__": name}) in others]
         self.assertEqual(copied, ["shop.v1.errors", "bank.logic_v1"])
 
     def test_schema_has_a_new_key_only_with_previous(self) -> None:

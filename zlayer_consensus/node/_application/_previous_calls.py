@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..._encoding.raft_types import Query, RaftTypes
-from ..._encoding.refusals import is_copied, parts_of
+from ..._encoding.refusals import parts_of
 from ..._encoding.typed import members_of
 from ...errors import CommandTooNew, ConversionError, DomainError
 from ...storage import ApplyContext, FunctionStateMachine
@@ -144,7 +144,7 @@ class PreviousCalls:
         try:
             yield
         except DomainError as error:
-            if not is_copied(type(error)):
+            if type(error) not in self._new.other_versions:
                 raise
             raise self._new.own_refusal(DomainError(*parts_of(error))) from error
 
