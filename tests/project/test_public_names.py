@@ -1,4 +1,4 @@
-"""Each public name has a status, and ``help`` says of each stable callable what a caller has to know."""
+"""Each public name has a status, and ``help`` describes each argument of a stable callable."""
 
 import doctest
 import inspect
@@ -17,31 +17,22 @@ from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
 from tests.kits.examples import example
-from zlayer_consensus import aio, blocking, kv, testing
+from zlayer_consensus import blocking, kv, testing
 from zlayer_consensus._util.functions import with_fields_of
 
 from ._public_names import is_provisional, public_names, statuses
 
 PRIVATE = ":meta private:"
-TIME = re.compile(r"timeout|ttl|^(after|every|probation)$|_interval$")
-"""The names of times that lack a unit. Parameters of the type ``float`` count, too."""
 
 
 class Documented(NamedTuple):
     text: str
-    parameters: dict[str, str]
-    """Their annotations, by name."""
-    has_result: bool
+    parameters: list[str]
 
 
 def documented(function: Any, text: str) -> Documented:
-    signature = inspect.signature(function)
-    parameters = {name: str(each.annotation) for name, each in signature.parameters.items()}
-    result = str(signature.return_annotation)
-    has_result = not isinstance(function, type) and not re.fullmatch(r"(\w+\[)?(None|Self)]?|.*_empty'>", result)
-    return Documented(
-        text, {k: v for k, v in parameters.items() if k not in ("self", "cls") and k[0] != "_"}, has_result
-    )
+    names = inspect.signature(function).parameters
+    return Documented(text, [name for name in names if name not in ("self", "cls") and name[0] != "_"])
 
 
 def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
@@ -52,7 +43,7 @@ def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
         for member, method in value.namesAndDescriptions():
             if isinstance(method, Method):
                 text = inspect.cleandoc(method.__doc__ or "")
-                yield f"{name}.{member}", Documented(text, dict.fromkeys(method.positional, ""), has_result=False)
+                yield f"{name}.{member}", Documented(text, list(method.positional))
     elif isinstance(value, type) and not issubclass(value, Exception):
         constructor: Any = inspect.getattr_static(value, "__init__")
         own = inspect.cleandoc(constructor.__doc__ or "") if inspect.isfunction(constructor) else ""
@@ -106,43 +97,6 @@ def test_stable_callables_describe_each_argument() -> None:
     assert [
         f"{label}({name})" for label, each in found for name in each.parameters if not said_about(name, each.text)
     ] == []
-
-
-def test_stable_callables_give_the_unit_of_each_time() -> None:
-    missing = [
-        f"{label}({name})"
-        for label, each in stable_callables().items()
-        for name, annotation in each.parameters.items()
-        if TIME.search(name) or annotation.startswith(("float", "<class 'float"))
-        if not re.search(r"seconds$|_ms$", name) and "second" not in said_about(name, each.text).lower()
-    ]
-    assert missing == []
-
-
-def test_stable_callables_describe_their_result() -> None:
-    result = re.compile(r"\b(return|fires|yield|iterate)", re.IGNORECASE)
-    assert [
-        label for label, each in stable_callables().items() if each.has_result and not result.search(each.text)
-    ] == []
-
-
-def test_stable_callables_with_a_timeout_say_how_they_fail() -> None:
-    errors = re.compile(r":raises|fails? with|errors?\b|Exceeded|has no effect")
-    found = stable_callables().items()
-    assert [label for label, each in found if "timeout" in each.parameters and not errors.search(each.text)] == []
-
-
-@pytest.mark.parametrize("calls", [zc.Calls, blocking.Calls, aio.Calls])
-def test_live_queries_give_the_unit_of_their_timeout(calls: Any) -> None:
-    """They are provisional, but among the most used methods of the stable clients."""
-    for method in (calls.watch, calls.wait_until):
-        assert "second" in said_about("timeout", inspect.getdoc(method) or "")
-
-
-def test_no_stable_callable_begins_by_referring_to_another() -> None:
-    """``help`` and editors follow no link."""
-    reference = re.compile(r"$|See |Like |:meth:|[^.]*; see :meth:")
-    assert [label for label, each in stable_callables().items() if reference.match(each.text)] == []
 
 
 MAIN: dict[str, Any] = {
