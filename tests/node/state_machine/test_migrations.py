@@ -384,6 +384,27 @@ class RehearsalTests(MigrationTestCase):
         self.assertTrue(problems_of(self.replace(node_id, new.failing), "migration_fails"))
         self.flushLoggedErrors(KeyError)
 
+    def test_rise_that_is_never_committed_does_not_prevent_the_rehearsal(self) -> None:
+        self.start_cluster()
+        for node_id in (1, 2, 3):
+            self.replace(node_id, new.application)
+        leader = self.cluster.leader()
+        self.cluster.until(lambda: leader.metrics().cluster_version == 2)
+        self.cluster.isolate(leader)
+        self.cluster.run(0.1)
+        self.cluster.crash(leader.node_id)
+        self.cluster.result(self.cluster.leader().propose(new.Allocate("dora")))  # at another leader
+        self.assertEqual(self.versions(), {1})
+
+        node = self.replace(leader.node_id, new.failing)
+        self.assertTrue(problems_of(node, "migration_fails"))
+        self.cluster.network.heal()
+        self.cluster.until(lambda: node.metrics().cluster_version == 1)
+        self.cluster.run(5.0)
+        self.assertEqual(self.versions(), {1})
+        self.assert_states_agree(old.State)
+        self.flushLoggedErrors(KeyError)
+
     def test_exception_in_apply_at_an_entry_that_is_never_committed_does_not_count(self) -> None:
         first: Application = function_application({}, lambda state, command: 1 / command)
         second = first.replace(version=2, previous=first, migrate=lambda state, context: state)

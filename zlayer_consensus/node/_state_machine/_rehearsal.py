@@ -29,26 +29,32 @@ async def rehearse(
     :raises StorageError: if the snapshot or the log cannot be read.
     :raises VersionTooOld, TypesChanged: if the application does not fit the snapshot.
     """
-    if not _needs_previous(application, start):
+    last = _last_before_rise(application, start)
+    if not last:
         return True
 
     scratch = application.make_machine()
     assert isinstance(scratch, FunctionStateMachine)
     try:
-        return await _Rehearser(node, OfflineReplica(application, scratch)).run(log_store, store, start)
+        return await _Rehearser(node, OfflineReplica(application, scratch)).run(log_store, store, start, last)
     finally:
         scratch.state = None  # the replica has reference cycles, which would keep it until the next collection
 
 
-def _needs_previous(application: Application, start: RecoveredState) -> bool:
-    """Return whether the node has data, whose newest configuration has the version of a previous application."""
-    if start.configs:
-        newest = Membership.decode(start.configs[-1].payload)
-    elif start.snapshot is not None:
-        newest = start.snapshot.membership
-    else:
-        return False
-    return newest.levels.application < application.first_version
+def _last_before_rise(application: Application, start: RecoveredState) -> int:
+    """Return the index of the node's last entry for a previous application; 0 if no migration is pending.
+
+    An entry that raises the version counts only if it is known to be committed. Otherwise another leader may replace
+    it, and then raise the version on this node's offer.
+    """
+    if start.snapshot is not None and start.snapshot.membership.levels.application >= application.first_version:
+        return 0
+
+    for entry in start.configs:
+        if Membership.decode(entry.payload).levels.application >= application.first_version:
+            is_committed = entry.index <= start.hard_state.commit
+            return 0 if is_committed else entry.index - 1
+    return start.last.index
 
 
 class _Rehearser(Part):
@@ -59,15 +65,15 @@ class _Rehearser(Part):
         self._replica = replica
         self._slice_end = 0.0
 
-    async def run(self, log_store: ILogStore, store: IStateMachineStore, start: RecoveredState) -> bool:
-        """See :func:`rehearse`."""
+    async def run(self, log_store: ILogStore, store: IStateMachineStore, start: RecoveredState, last: int) -> bool:
+        """Migrate the state as it is after the entry ``last``; see :func:`rehearse`."""
         self._log.info("node {node} rehearses its migration on a scratch state", node=self._me.node_id)
         await self._rest()
 
         if start.snapshot is not None:
             await self._replica.load_newest(self._node, store)
         # The recorded commit index lags, so the entries after it are applied, too.
-        is_complete = await self._replay(log_store, start.last_applied + 1, start.last.index)
+        is_complete = await self._replay(log_store, start.last_applied + 1, last)
         if not is_complete or not self._replica.is_migration_pending:
             return True
 
