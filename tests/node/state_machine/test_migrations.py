@@ -368,6 +368,21 @@ class RehearsalTests(MigrationTestCase):
         self.assertEqual((self.versions(), self.cluster.leader().metrics().held_back_by), ({1}, (4,)))
         self.flushLoggedErrors(KeyError)
 
+    def test_remedy_gives_an_order_in_which_no_member_runs_the_faulty_migration(self) -> None:
+        self.install(old.application)
+        self.cluster.bootstrap(1, 2, 3)
+        for node_id in (1, 2):
+            self.replace(node_id, new.failing)  # their rehearsals pass, because the registry is still empty
+        self.propose(3, old.Allocate("anna"))
+        self.cluster.settle()
+        problems = self.replace(3, new.failing).metrics().problems
+        [problem] = [each for each in problems if each.kind == "migration_fails"]
+        self.assertIn("to all members, and to this one last", problem.remedy)
+
+        self.upgrade(ids=(1, 2, 3))
+        self.assert_states_agree(new.State)
+        self.flushLoggedErrors(KeyError)
+
     def append_uncommitted(self, application: Application, command: object) -> int:
         """Start a cluster, and let its leader crash with a command in its log; return the leader's id."""
         self.install(application)

@@ -147,7 +147,9 @@ MIGRATION_FAILS: Final = ProblemKind(
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
     "It runs the previous application, and keeps the cluster's version from rising.",
-    "restart it with a corrected release, or with the former one; its log has the traceback",
+    # Other members may have passed their rehearsals with the same fault, and only this one keeps them from running it.
+    "restart it with the former release, or deploy a corrected one to all members, and to this one last; its log has "
+    "the traceback",
 )
 BACKGROUND_FAILED: Final = ProblemKind(
     "background_failed",
