@@ -72,6 +72,13 @@ class MachineChangesPageTests(LibraryTestCase):
     def test_test_of_the_upgrade_passes(self) -> None:
         functions_for(THIRD)["test_upgrade"]()
 
+    def test_client_can_call_a_member_of_either_release(self) -> None:
+        cluster: Cluster = self.enterContext(Cluster(SECOND.application))
+        client = cluster.client(THIRD.application)
+        for node_id in (1, 2, 3):
+            self.assertEqual(client.propose(THIRD.Add("apple", 1)), node_id)
+            cluster.restart(node_id, THIRD.application)
+
     def test_check_prints_what_the_page_shows(self) -> None:
         self.start(SECOND.application)
         self.cluster.result(self.node.propose(SECOND.Add("apple", 3)))

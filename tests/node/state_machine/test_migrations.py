@@ -246,6 +246,12 @@ class RiseTests(MigrationTestCase):
         self.upgrade(release(3, release(2, first)))
         self.assertEqual(self.cluster.states(), [[1, 2, 3]] * 3)
 
+    def test_older_copy_of_a_chain_can_be_deleted_while_the_next_migration_is_pending(self) -> None:
+        self.start_cluster()
+        self.upgrade()
+        self.upgrade(new.application.replace(version=3, previous=new.without_copy, migrate=lambda state, _: state))
+        self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip2", "dora"))
+
     def test_later_version_with_guards_does_not_migrate_again(self) -> None:
         self.start_cluster()
         self.upgrade()
