@@ -55,9 +55,12 @@ PYTEST := $(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist
 test: venv ## Run the tests that are not slow, on all cores: make test TESTS=tests/cli
 	@$(PYTEST) $(TESTS)
 
-coverage: venv ## Report which branches the tests of `make test` never take: make coverage TESTS=tests/raft
+# All tests, except for those whose subject the checks of a release cover.
+MOST_TESTS := -m 'not extended'
+
+coverage: venv ## Report which branches the quick and the slow tests never take: make coverage TESTS=tests/raft
 	@$(BIN)/coverage erase
-	@$(BIN)/coverage run -m pytest --quiet --no-header --numprocesses auto --dist worksteal $(TESTS)
+	@$(BIN)/coverage run -m pytest --quiet --no-header --numprocesses auto --dist worksteal $(MOST_TESTS) $(TESTS)
 	@$(BIN)/coverage combine --quiet
 	@$(BIN)/coverage report --show-missing --skip-covered
 
@@ -67,10 +70,11 @@ test-slow: venv ## Run the other tests: the slow ones, and those that need root,
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
 VERSION_DEPENDENT := tests/encoding tests/replicated tests/sqlite tests/adapters tests/kv/adapters tests/processes/test_fork.py
+VERSION_DEPENDENT += --ignore=tests/replicated/processes
 VERSIONS = $(shell sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
-pythons: ## Run the tests of `make test` with Python 3.13, and some with 3.12 and 3.14: make pythons VERSIONS=3.14
+pythons: ## Run the quick and the slow tests with Python 3.13, and some with 3.12 and 3.14: make pythons VERSIONS=3.14
 	@for version in $(VERSIONS); do \
 	    $(PYTHON) -c "import sys; sys.exit('%d.%d' % sys.version_info[:2] == '$$version')" || continue; \
 	    conda=$(CURDIR)/$(VENV)-conda-$$version; \
@@ -81,7 +85,7 @@ pythons: ## Run the tests of `make test` with Python 3.13, and some with 3.12 an
 	        python=$$conda/bin/python; }; \
 	    tests='$(VERSION_DEPENDENT)'; [ $$version != $(FULLY_TESTED) ] || tests=; \
 	    echo "With $$python:"; \
-	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version test TESTS="$(or $(TESTS),$$tests)" || exit 1; \
+	    $(MAKE) --no-print-directory PYTHON=$$python VENV=$(VENV)-$$version test TESTS="$(MOST_TESTS) $(or $(TESTS),$$tests)" || exit 1; \
 	done
 
 # Those that depend most on our dependencies.

@@ -74,6 +74,7 @@ def python(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT, check=False)
 
 
+@pytest.mark.slow
 def test_file_is_read_at_the_start_and_variables_take_precedence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -103,11 +104,13 @@ def test_setting_that_would_have_no_effect_is_refused(monkeypatch: pytest.Monkey
     assert os.listdir() == []
 
 
+@pytest.mark.slow
 def test_node_with_arguments_warns_of_the_variables_that_it_ignores(caplog: pytest.LogCaptureFixture) -> None:
     with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, "elsewhere", wait=False):
         wait_for(lambda: "ZCONSENSUS_NODE__DATA_DIR" in caplog.text)
 
 
+@pytest.mark.slow
 def test_node_and_client_use_secrets_from_variables_and_do_not_show_them(
     key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -90,6 +90,7 @@ def node(tmp_path: Path) -> Iterator[blocking.Node]:
         yield started
 
 
+@pytest.mark.slow
 def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path) -> None:
     cluster = members()
     for count in (1, 2):
@@ -107,6 +108,7 @@ def test_data_survives_restart_and_a_node_object_starts_only_once(tmp_path: Path
             node.start()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [blocking.Node, aio.Node])
 def test_application_runs_in_the_context_in_which_its_node_was_created(kind: Any, tmp_path: Path) -> None:
     tenant, seen = ContextVar("tenant", default="nobody"), SimpleQueue[object]()
@@ -140,6 +142,7 @@ def index_of_backup(chunks: list[bytes]) -> int:
     return backup.end.last.index
 
 
+@pytest.mark.slow
 def test_backup_passes_a_whole_file_to_a_function_in_the_callers_thread(node: blocking.Node) -> None:
     node.propose("a" * 600_000)
     written = node.status().last_applied
@@ -152,6 +155,7 @@ def test_backup_passes_a_whole_file_to_a_function_in_the_callers_thread(node: bl
     assert node.backup(save) == index_of_backup(chunks) >= written
 
 
+@pytest.mark.slow
 def test_backup_fails_if_the_node_stops_meanwhile(node: blocking.Node) -> None:
     with pytest.raises(zc.NodeStopped):
         node.backup(lambda _chunk: node.shutdown())
@@ -161,6 +165,7 @@ async def write_when_awaited(_chunk: bytes) -> None:
     """Like the ``write`` of a file for asyncio."""
 
 
+@pytest.mark.slow
 def test_backup_refuses_a_coroutine_function_which_would_write_nothing(node: blocking.Node) -> None:
     with pytest.raises(TypeError, match=r"on_chunk must be .* not a coroutine function"):
         node.backup(write_when_awaited)
@@ -168,12 +173,14 @@ def test_backup_refuses_a_coroutine_function_which_would_write_nothing(node: blo
         node.backup(lambda chunk: write_when_awaited(chunk))
 
 
+@pytest.mark.slow
 def test_work_that_returns_a_coroutine_is_reported(node: blocking.Node) -> None:
     end = node.while_leader(lambda *_: write_when_awaited(b""))
     wait_for(lambda: any("has returned a coroutine" in each.text for each in node.status().problems))
     end()
 
 
+@pytest.mark.slow
 def test_backup_of_an_asyncio_node_refuses_a_coroutine_function(tmp_path: Path) -> None:
     async def save() -> None:
         async with aio.Node(1, members(), tmp_path, ITEMS, config=CONFIG) as node:
@@ -185,6 +192,7 @@ def test_backup_of_an_asyncio_node_refuses_a_coroutine_function(tmp_path: Path) 
     asyncio.run(save())
 
 
+@pytest.mark.slow
 def test_backup_of_an_asyncio_node_is_a_whole_file(tmp_path: Path) -> None:
     chunks: list[bytes] = []
 
@@ -209,6 +217,7 @@ def test_shutdown_while_the_node_records_its_cluster_is_no_failure(tmp_path: Pat
     assert node.when_stopped() is None
 
 
+@pytest.mark.slow
 def test_start_raises_if_the_address_or_the_data_directory_is_in_use(tmp_path: Path) -> None:
     cluster = members()
     with blocking.Node(1, cluster, tmp_path, ITEMS):
@@ -218,6 +227,7 @@ def test_start_raises_if_the_address_or_the_data_directory_is_in_use(tmp_path: P
             blocking.Node(1, members(), tmp_path, ITEMS).start()
 
 
+@pytest.mark.slow
 def test_mutating_results_or_changes_does_not_affect_the_state(node: blocking.Node) -> None:
     changes = node.changes()
     node.propose([1])[0].append("from the result")
@@ -228,6 +238,7 @@ def test_mutating_results_or_changes_does_not_affect_the_state(node: blocking.No
     assert node.read_state(list) == [[1]]
 
 
+@pytest.mark.slow
 def test_read_state_returns_a_copy_if_the_application_is_a_state_machine_class(tmp_path: Path) -> None:
     application: zc.Application = zc.Application(Machine)
     with blocking.Node(1, members(), tmp_path, application) as node:
@@ -235,12 +246,14 @@ def test_read_state_returns_a_copy_if_the_application_is_a_state_machine_class(t
         assert node.read_state(lambda machine: len(machine.items)) == 0
 
 
+@pytest.mark.slow
 def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: blocking.Node) -> None:
     with pytest.raises(RuntimeError, match="cannot make a blocking call"):
         node.read_state(lambda _: node.propose("a"))
     assert node.query(Length()) == 0
 
 
+@pytest.mark.slow
 def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     node: blocking.Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -262,6 +275,7 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     assert [each.command for each in rest] == ["e"]
 
 
+@pytest.mark.slow
 def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
     copied: list[object] = []
     monkeypatch.setattr(adapter, "deepcopy", copied.append)
@@ -270,6 +284,7 @@ def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypa
     assert copied == []
 
 
+@pytest.mark.slow
 def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> None:
     with pytest.raises(ApplyFailed), blocking.Node(1, members(), tmp_path, ITEMS) as node:
         changes = node.changes()
@@ -282,6 +297,7 @@ def test_failed_node_reports_the_cause_in_every_later_call(tmp_path: Path) -> No
             assert stopped.value.cause is stopped.value.__cause__ is node.when_stopped()
 
 
+@pytest.mark.slow
 def test_while_leader_function_can_propose_until_it_is_stopped_or_the_node_shuts_down(node: blocking.Node) -> None:
     steps: SimpleQueue[object] = SimpleQueue()
 
@@ -303,6 +319,7 @@ def test_while_leader_function_can_propose_until_it_is_stopped_or_the_node_shuts
     assert steps.get_nowait() == "refused", "the shutdown waits for the work"
 
 
+@pytest.mark.slow
 def test_while_leader_function_that_raises_is_reported_and_restarted(node: blocking.Node) -> None:
     calls = threading.Semaphore(0)
 
@@ -315,6 +332,7 @@ def test_while_leader_function_that_raises_is_reported_and_restarted(node: block
     assert "faulty as the leader: KeyError" in str(node.status().problems)
 
 
+@pytest.mark.slow
 def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_path: Path) -> None:
     addresses = {each.node_id: each.peer_address for each in members(5)}
     first = {n: addresses[n] for n in (1, 2, 3)}
@@ -341,6 +359,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         assert all(isinstance(nodes[n].when_stopped(), NodeRemoved) for n in (4, 5))
 
 
+@pytest.mark.slow
 def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_path: Path) -> None:
     async def main() -> None:
         node: aio.Node
@@ -352,6 +371,7 @@ def test_node_without_an_application_elects_a_leader_and_refuses_commands(tmp_pa
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_cluster_without_an_application_cannot_get_one_later(tmp_path: Path) -> None:
     cluster = members()
     blocking.Node(1, cluster, tmp_path).start().shutdown()
@@ -359,11 +379,13 @@ def test_cluster_without_an_application_cannot_get_one_later(tmp_path: Path) -> 
         blocking.Node(1, cluster, tmp_path, ITEMS).start()
 
 
+@pytest.mark.slow
 def test_wait_for_a_leader_ends_at_its_timeout(tmp_path: Path) -> None:
     with blocking.Node(1, members(3), tmp_path, ITEMS, wait=False) as node, pytest.raises(zc.DeadlineExceeded):
         node.wait_for_leader(timeout=0.01)
 
 
+@pytest.mark.slow
 def test_wait_until_takes_a_query_or_a_function_whose_result_is_copied(node: blocking.Node) -> None:
     with pytest.raises(zc.DeadlineExceeded):
         node.wait_until(Length(), timeout=0.01)
@@ -374,6 +396,7 @@ def test_wait_until_takes_a_query_or_a_function_whose_result_is_copied(node: blo
     assert node.query(Length()) == 1
 
 
+@pytest.mark.slow
 def test_changes_and_work_that_are_subscribed_before_the_start_miss_nothing(tmp_path: Path) -> None:
     cluster, config = members(), zc.ConsensusConfig(snapshot_policy="never")
     with blocking.Node(1, cluster, tmp_path, ITEMS, config=config) as node:
@@ -404,6 +427,7 @@ def test_shutdown_before_the_start_ends_the_changes_and_prevents_the_start(tmp_p
         node.start()
 
 
+@pytest.mark.slow
 def test_aio_node_copies_commands_and_loses_no_change_on_cancelled_read(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.Node(1, members(), tmp_path, ITEMS) as node:
@@ -420,6 +444,7 @@ def test_aio_node_copies_commands_and_loses_no_change_on_cancelled_read(tmp_path
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_aio_start_that_is_cancelled_stops_the_node(tmp_path: Path) -> None:
     async def main() -> None:
         cluster = members(2)

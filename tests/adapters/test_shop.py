@@ -24,6 +24,7 @@ shop = example("shop")
 Shop, Order = shop.Shop, shop.Order
 
 
+@pytest.mark.slow
 def test_unpaid_reservation_expires_and_paid_one_is_shipped_once_and_reported() -> None:
     with Cluster(Shop) as cluster:
         cluster.propose(Shop.restock("tea", 2))

@@ -110,6 +110,7 @@ class BackupCommandTests(CliTestCase):
             found = self.run_program("backup", "--verify", "-", input=data, exit_code=exit_code)
             self.assertIn(text, found.output)
 
+    @pytest.mark.slow
     def test_stale_backup_is_labelled_as_the_state_of_one_member(self) -> None:
         self.respond_with(real_snapshot().file(stale_of=2))
         notice = "this is the state of node 2 alone, taken without a leader: the newest writes may be missing"
@@ -139,6 +140,7 @@ class BackupCommandTests(CliTestCase):
         self.assertIn(text, self.back_up(exit_code=exit_code, url=url).output)
         self.assertEqual([], os.listdir(self.root))
 
+    @pytest.mark.slow
     def test_failed_download_gives_its_reason_and_leaves_no_file(self) -> None:
         self.respond_with(self.good[:-40], announced=len(self.good))
         self.assert_fails("no reply from")
@@ -158,6 +160,7 @@ class BackupCommandTests(CliTestCase):
         self.assert_fails("500")
         self.assert_fails("refused", url="http://127.0.0.1:1")
 
+    @pytest.mark.slow
     def test_backup_over_tls_needs_the_ca_and_a_client_certificate(self) -> None:
         issued = self.mktemp()
         CertificateAuthority(issued).issue({"node-1": []}, ["alice"])
@@ -179,6 +182,7 @@ class BackupCommandTests(CliTestCase):
         self.assertEqual("precious", self.path.read_text())
         self.assertEqual([], StubHandler.paths)
 
+    @pytest.mark.slow
     def test_invalid_arguments_exit_with_2(self) -> None:
         for url in ("127.0.0.1", "ftp://a", "http://a:b", "http://", "http://[::1", "http://a b", "http://\u00e9"):
             self.back_up(exit_code=2, url=url)
@@ -198,6 +202,7 @@ class BackupCommandTests(CliTestCase):
         StubHandler.announced = "many"  # type: ignore[assignment]
         self.assert_fails("many")
 
+    @pytest.mark.slow
     def test_backup_replaces_the_temporary_file_left_by_an_interrupted_backup(self) -> None:
         for left in (b"", self.good[:5], self.good + b"x"):
             Path(f"{self.path}.tmp").write_bytes(left)
@@ -270,6 +275,7 @@ class RestoreCommandTests(CliTestCase):
     def restore(self, *arguments: str, exit_code: int = 0) -> Result:
         return self.run_program("restore", self.path, "--out", self.out, "--yes", *arguments, exit_code=exit_code)
 
+    @pytest.mark.slow
     def test_restore_creates_a_data_directory_for_each_member(self) -> None:
         self.restore("--member", "1=a:7001,a:8001", "--member", "4=b:7001,b:8001")
         for node_id in (1, 4):
@@ -280,6 +286,7 @@ class RestoreCommandTests(CliTestCase):
             self.assertEqual([1, 4], snapshot["membership"]["voters"])
         self.assertEqual(["node-1", "node-4"], sorted(os.listdir(self.out)))
 
+    @pytest.mark.slow
     def test_first_entry_of_restored_log_has_the_time_of_the_restore(self) -> None:
         with mock.patch("time.time", lambda: 1_800_000_000.5):
             self.assertNotIn("clock", self.restore("--member", "1=a:7001,a:8001").output)

@@ -10,6 +10,7 @@ from contextlib import redirect_stdout
 from pathlib import Path
 from unittest.mock import patch
 
+import pytest
 from click.testing import Result
 
 from tests.kits.applications import library
@@ -44,6 +45,7 @@ class FailingEntryTests(CheckTestCase):
         self.lend()
         self.index = self.stop_with_bug()
 
+    @pytest.mark.slow
     def test_check_of_a_node_fails_at_an_entry_that_may_not_be_committed_and_passes_with_the_fix(self) -> None:
         code, output = self.check_node("buggy")
         self.assertEqual(code, 9)
@@ -56,6 +58,7 @@ class FailingEntryTests(CheckTestCase):
         self.assertIn("KeyError", self.run_program("check", release("buggy"), backup, exit_code=9).stderr)
         self.assertIn("were replayed", self.run_program("check", release("good"), backup).stdout)
 
+    @pytest.mark.slow
     def test_checks_print_no_control_characters_of_an_exception(self) -> None:
         def fail(_context: object) -> None:
             raise ValueError("what a client has sent: \x1b[2J\x9b\r")
@@ -69,12 +72,14 @@ class FailingEntryTests(CheckTestCase):
             self.assertIn("what a client has sent", output)
             self.assertTrue(output.replace("\n", "").isprintable(), output)
 
+    @pytest.mark.slow
     def test_restore_writes_nothing_unless_before_drops_that_entry(self) -> None:
         backup = self.backup()
         self.restore(backup, "buggy", exit_code=9)
         self.assertFalse((self.root / "new").exists())
         self.restore(backup, "buggy", "--before", self.index)
 
+    @pytest.mark.slow
     def test_what_apply_prints_does_not_get_into_the_json_of_check_and_restore(self) -> None:
         backup = self.backup()
         library.CALLS.append(lambda _context: print("a side effect"))
@@ -95,6 +100,7 @@ class NeedsSetupTests(CheckTestCase):
         self.lend(3)
         self.file = self.backup()
 
+    @pytest.mark.slow
     def test_restore_with_and_without_the_application_names_a_way_that_works(self) -> None:
         arguments = ("restore", self.file, "--out", self.root / "new", "--yes")
         way = "restore with --member instead of --node, and without --application"
@@ -109,6 +115,7 @@ class NeedsSetupTests(CheckTestCase):
         cluster.leader()
         self.assertEqual(cluster.result(node.propose(library.Lend("another", "bob"))), 4)
 
+    @pytest.mark.slow
     def test_checks_say_that_setup_was_not_called(self) -> None:
         self.assertIn("setup was not called", self.check_node("needs_setup")[1])
         failed = self.run_program("check", release("needs_setup"), self.file, exit_code=9)
@@ -122,6 +129,7 @@ class DigestTests(CheckTestCase):
         self.lend()
         self.cluster.run(2)
 
+    @pytest.mark.slow
     def test_release_that_changes_the_past_fails_both_checks_but_can_restore(self) -> None:
         code, output = self.check_node("unguarded")
         self.assertEqual((code, "computes another state" in output), (9, True))
@@ -129,11 +137,13 @@ class DigestTests(CheckTestCase):
         self.run_program("check", release("unguarded"), backup, exit_code=9)
         self.restore(backup, "unguarded")
 
+    @pytest.mark.slow
     def test_no_digest_is_checked_if_the_node_would_check_none(self) -> None:
         self.assertEqual(self.check_node("unguarded", "digest_interval = 0")[0], 0)
         self.snapshot()
         self.assertEqual(self.check_node("unguarded")[0], 0)
 
+    @pytest.mark.slow
     def test_only_the_newest_digest_is_checked_as_at_a_start(self) -> None:
         state = self.node.machine.state
         for count in (99, 1):  # the digest in between is one that no replay reproduces
@@ -180,6 +190,7 @@ class UntriedTests(CheckTestCase):
 
 
 class RunningNodeTests(CheckTestCase):
+    @pytest.mark.slow
     def test_check_passes_although_the_node_deletes_the_log_meanwhile(self) -> None:
         def purge(_context: object) -> None:
             library.CALLS.clear()
@@ -194,6 +205,7 @@ class RunningNodeTests(CheckTestCase):
         self.assertEqual((code, f"entries 1 to {last} were replayed" in output), (0, True))
         self.assertEqual([each for each in old if each.exists()], [])
 
+    @pytest.mark.slow
     def test_damage_fails_the_check_as_it_would_fail_a_start(self) -> None:
         self.start(snapshot_policy="never")
         self.lend(40)
@@ -202,6 +214,7 @@ class RunningNodeTests(CheckTestCase):
         flip(oldest, [each for each in records(oldest) if each.entries][-1].position + 70)
         self.assertEqual(self.check_node("good")[0], 5)
 
+    @pytest.mark.slow
     def test_lost_snapshots_fail_the_check_as_they_would_fail_a_start(self) -> None:
         self.start(max_in_snapshot_log_to_keep=0)
         self.lend(3)

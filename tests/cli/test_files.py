@@ -6,12 +6,15 @@ import os
 import signal
 from pathlib import Path
 
+import pytest
+
 from tests.kits.cli import CliTestCase, make_log, save_snapshot, segments
 
 EVIL = "\x1b[2Jgone\nverdict  clean\x9b"
 
 
 class FileNameTests(CliTestCase):
+    @pytest.mark.slow
     def test_control_characters_in_file_names_are_escaped(self) -> None:
         """Write access to the directory must not give control of the operator's terminal (A-34)."""
         make_log(self.data, 5)
@@ -54,6 +57,7 @@ class SpecialFileTests(CliTestCase):
         path.unlink()
         (self.root / "kept").rename(path)
 
+    @pytest.mark.slow
     def test_named_pipe_in_the_data_directory_is_refused(self) -> None:
         """A command that opened a named pipe in place of a regular file would block forever."""
         make_log(self.data, 60)

@@ -31,6 +31,7 @@ class InitTests(CliTestCase):
         self.assertEqual(config.warnings, ())
         return config
 
+    @pytest.mark.slow
     def test_each_host_gets_a_configuration_with_all_members_and_tokens(self) -> None:
         printed = self.init("db1=10.0.0.1", "db2=db2.example", "db3=fd00::3", "--token", "shop")
         self.assertIn('| ssh root@fd00::3 "$start"', printed)
@@ -45,12 +46,14 @@ class InitTests(CliTestCase):
             client = config.clients.identify(b"Bearer " + token, str)
             self.assertEqual(client and client.name, "shop")
 
+    @pytest.mark.slow
     def test_application_is_set_for_initial_and_joining_nodes(self) -> None:
         printed = self.init("db1=10.0.0.1", "db2=10.0.0.2", "--application", "shop.seats:app")
         self.assertIn("The nodes import shop.seats", printed)
         self.init("db3=10.0.0.3", "--join", "10.0.0.1:7001")
         self.assertEqual({self.config(name).application for name in ("db1", "db2", "db3")}, {"shop.seats:app"})
 
+    @pytest.mark.slow
     def test_nodes_wait_for_the_bootstrap_command_unless_they_are_on_this_machine(self) -> None:
         for arguments, waits in ((["a=10.0.0.1"], True), (["b", "--compose"], True), (["c"], False)):
             printed = self.init(*arguments)
@@ -60,6 +63,7 @@ class InitTests(CliTestCase):
         self.run_program("init", f"{self.root}/orders/", "a")
         self.assertEqual(load_config(str(self.root / "orders/a/node.toml"), {}).consensus.cluster_name, "orders")
 
+    @pytest.mark.slow
     def test_cluster_name_is_set_for_initial_and_joining_nodes(self) -> None:
         self.init("a", "b", "--cluster-name", 'Zürich "1"')
         self.init("c", "--join", "127.0.0.1:7001")
@@ -74,6 +78,7 @@ class InitTests(CliTestCase):
     def test_application_option_must_have_the_form_module_colon_attribute(self) -> None:
         self.assertIn("seats:YourClass", self.init("db1", "--application", "seats.py", exit_code=2))
 
+    @pytest.mark.slow
     def test_operator_token_is_created_unless_another_client_can_administer(self) -> None:
         """A cluster that other machines can reach requires tokens, so one of them must allow administration."""
         everything = ClientRights(read=("",), write=("",), administer=True)
@@ -102,6 +107,7 @@ class InitTests(CliTestCase):
         for name in ("shop", "prometheus", "operator"):
             self.assertEqual(printed.count(str(self.root / "cluster" / "tokens" / name)), 1)
 
+    @pytest.mark.slow
     def test_nodes_without_hosts_get_distinct_local_ports_and_no_tokens(self) -> None:
         self.init("a", "b", "c")
         self.assertIsNone(self.config("c").clients)
@@ -109,6 +115,7 @@ class InitTests(CliTestCase):
         self.assertEqual(self.config("c").client_address, "127.0.0.1:8003")
         self.assertIsNotNone(self.config("c").client_tls)
 
+    @pytest.mark.slow
     def test_token_option_sets_the_permissions_of_each_client(self) -> None:
         self.init("a", "--token", "app", "--token", "shop:read=a%2Cb/,read=c/,write=c/", "--token", "backups:read",
                   "--token", "prometheus:", "--token", "operator:administer")  # fmt: skip
@@ -130,6 +137,7 @@ class InitTests(CliTestCase):
             },
         )
 
+    @pytest.mark.slow
     def test_configuration_of_a_joining_node_has_its_id_and_the_address_to_join(self) -> None:
         self.init("a=10.0.0.1")
         self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7")
@@ -137,6 +145,7 @@ class InitTests(CliTestCase):
         self.assertEqual((config.node_id, config.join, config.peer_address), (7, ("10.0.0.1:7001",), "10.0.0.2:7001"))
         self.assertIn("exists already; move it away, or renew", self.init("a=10.0.0.1", exit_code=2))
 
+    @pytest.mark.slow
     def test_joining_nodes_get_ids_that_were_never_used(self) -> None:
         """An id is not assigned again, even if the folder of the node that had it was deleted."""
         join = ("--join", "127.0.0.1:7001")
@@ -156,6 +165,7 @@ class InitTests(CliTestCase):
         (self.root / "cluster" / "last-id").write_text("many")
         self.assertIn("last-id must contain", self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", exit_code=2))
 
+    @pytest.mark.slow
     def test_joining_node_derives_its_ports_from_the_existing_nodes(self) -> None:
         for name, hosts, ports in (
             ("here", ("", ""), (2103, 3103)),
@@ -188,6 +198,7 @@ class InitTests(CliTestCase):
         self.assertIn(f"{self.root / 'cluster' / 'authority'}': does not exist; name the directory", printed)
         self.assertFalse((self.root / "cluster").exists())
 
+    @pytest.mark.slow
     def test_compose_option_uses_service_names_as_addresses(self) -> None:
         printed = self.init("--compose", "a", "b")
         self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", printed)

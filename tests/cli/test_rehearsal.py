@@ -5,6 +5,8 @@ from __future__ import annotations
 import io
 from contextlib import redirect_stderr
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.cli.test_check_machines import CheckTestCase
 from tests.kits.applications import registry_1 as old
@@ -24,6 +26,7 @@ class RehearsalTests(CheckTestCase):
         self.snapshot()
         self.cluster.result(self.node.propose(old.Allocate("anna")))
 
+    @pytest.mark.slow
     def test_check_prints_the_time_or_the_traceback(self) -> None:
         backup = self.backup()
         self.assertRegex(self.run_program("check", GOOD, backup).stdout, REHEARSED)
@@ -31,6 +34,7 @@ class RehearsalTests(CheckTestCase):
         unsavable = self.run_program("check", UNSAVABLE, backup, exit_code=9)
         self.assertRegex(unsavable.stderr, "saving the result of the migration to version 2 fails: state.free")
 
+    @pytest.mark.slow
     def test_check_of_a_node_prints_the_time_or_the_traceback(self) -> None:
         code, output = self.check_node(GOOD)
         self.assertEqual(code, 0)
@@ -59,6 +63,7 @@ class RehearsalTests(CheckTestCase):
         error = self.assertRaises(ApplyFailed, zc.replay, new.failing, self.data, migrated=True)
         self.assertIsInstance(error.__cause__, KeyError)
 
+    @pytest.mark.slow
     def test_replay_finds_a_migration_that_fails_at_the_rise_and_rehearses_nothing_after_it(self) -> None:
         self.cluster.stop(1)
         self.cluster.application = new.application
@@ -69,6 +74,7 @@ class RehearsalTests(CheckTestCase):
         self.assertNotIn("rehearsed", self.run_log("replay", self.data, "--application", GOOD).output)
         self.assertIsInstance(zc.replay(new.application, self.data, migrated=True), new.State)
 
+    @pytest.mark.slow
     def test_failing_migration_does_not_prevent_a_restore(self) -> None:
         arguments = ("--out", self.root / "new", "--member", "1=a:1,a:2", "--yes", "--application", FAILING)
         self.run_program("restore", self.backup(), *arguments)

@@ -57,6 +57,7 @@ def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     return reactor.call(send)
 
 
+@pytest.mark.slow
 def test_older_client_ignores_new_fields_of_a_result() -> None:
     with served(NEW.application) as address:
         assert call(address, OLD, OLD.Add()).count == call(address, OLD, OLD.Get()).count == 1
@@ -64,6 +65,7 @@ def test_older_client_ignores_new_fields_of_a_result() -> None:
         assert call(address, NEW, NEW.Get()).new
 
 
+@pytest.mark.slow
 def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:
     with served(OLD.application) as address:
         for value in (NEW.Add(new=True), NEW.Get(new=True)):
@@ -72,6 +74,7 @@ def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:
         assert call(address, NEW, NEW.Add()).count == call(address, NEW, NEW.Get()).count == 1
 
 
+@pytest.mark.slow
 def test_client_of_another_application_is_refused_even_if_its_types_match() -> None:
     with served(OLD.application) as address:
         for value in (OLD.Add(), OLD.Get()):

@@ -54,6 +54,7 @@ class BatchTests(StoreTestCase):
         self.patch(self.home.serving, "propose_encoded", holding)
         return held
 
+    @pytest.mark.slow
     def test_first_call_is_sent_at_once_and_later_calls_are_batched(self) -> None:
         calls: list[Deferred[Any]] = [self.client.get(b"first")]
         self.assertEqual(self.sizes(), [1])
@@ -62,6 +63,7 @@ class BatchTests(StoreTestCase):
         found, put, missing = self.result(gatherResults(calls))
         self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
 
+    @pytest.mark.slow
     def test_hundred_reads_by_twenty_concurrent_callers_need_at_most_eleven_requests(self) -> None:
         async def work() -> None:
             for _ in range(5):
@@ -70,6 +72,7 @@ class BatchTests(StoreTestCase):
         self.result(gatherResults([Deferred.fromCoroutine(work()) for _ in range(20)]))
         self.assertLessEqual(len(self.requests), 11)
 
+    @pytest.mark.slow
     def test_slow_call_does_not_delay_its_batch_or_later_calls(self) -> None:
         held = self.hold(lambda command: command.key == b"slow")
         slow = [self.client.put(b"slow", b""), self.client.put(b"slow", b"")]
@@ -80,6 +83,7 @@ class BatchTests(StoreTestCase):
             each.callback(None)
         self.assertEqual([each.version for each in self.result(gatherResults(slow))], [1, 2])
 
+    @pytest.mark.slow
     def test_timeout_and_cancellation_end_only_their_own_call(self) -> None:
         held = self.hold(lambda _: True)
         first, unsent = self.client.put(b"a", b""), self.client.put(b"unsent", b"")
@@ -95,6 +99,7 @@ class BatchTests(StoreTestCase):
         self.result(gatherResults([first, long_timeout]), 0.2)
         self.assertEqual((self.sizes()[:2], self.keys(b"unsent")), ([1, 3], []))
 
+    @pytest.mark.slow
     def test_call_that_times_out_in_the_queue_is_never_sent(self) -> None:
         self.frozen = {self.home.node_id}
         first, late = self.client.get(b"first"), self.client.put(b"late", b"", timeout=0.002)
@@ -116,6 +121,7 @@ class BatchTests(StoreTestCase):
         self.assertTrue(lease.alive)
         self.result(gatherResults(calls))
 
+    @pytest.mark.slow
     def test_oversized_call_fails_without_affecting_its_batch(self) -> None:
         calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 3 << 20, 1)]
         self.error(ProposalTooLarge, calls.pop(2))
@@ -131,6 +137,7 @@ class BatchTests(StoreTestCase):
         _, (_, deletion), (repeated,) = self.requests
         self.assertEqual(repeated._replace(timeout_ms=0), deletion._replace(timeout_ms=0))
 
+    @pytest.mark.slow
     def test_retry_refused_by_the_command_check_has_unknown_outcome(self) -> None:
         """
         A refusal of the retry is not a definite failure, because the first attempt may still be applied. This holds
@@ -159,6 +166,7 @@ class BatchTests(StoreTestCase):
         held[0].callback(None)
         self.assertEqual(self.result(slow).version, 1)
 
+    @pytest.mark.slow
     def test_queued_calls_are_not_sent_to_a_member_found_unresponsive(self) -> None:
         self.frozen = {self.home.node_id}
         calls = []
@@ -168,6 +176,7 @@ class BatchTests(StoreTestCase):
         self.assertEqual(len(self.requests), 64)
         self.result(gatherResults(calls), 3.5)
 
+    @pytest.mark.slow
     def test_client_can_be_closed_from_the_callback_of_a_batched_call(self) -> None:
         self.hold(lambda command: command.key == b"slow")
         first, slow = self.client.get(b"first"), self.client.put(b"slow", b"")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import cbor2
+import pytest
 from twisted.internet.defer import Deferred
 
 from tests.kits.kv.fake_cluster import StoreClientTestCase
@@ -58,6 +59,7 @@ class BrokenServerTests(StoreClientTestCase):
         self.client = self.make(ONE, discover=False, timeout=0.05)  # time for one attempt
         self.result(self.client.put("a", ""))
 
+    @pytest.mark.slow
     def test_read_fails_as_unreachable_and_write_has_an_unknown_outcome(self) -> None:
         for status, body in NONSENSE:
             self.cluster.replace_responses(status, body)
@@ -66,6 +68,7 @@ class BrokenServerTests(StoreClientTestCase):
                     error = self.error(ConsensusError, call(self.client))
                     self.assertIsInstance(error, kind, (name, status, body[:80]))
 
+    @pytest.mark.slow
     def test_write_is_not_sent_without_a_valid_status_and_session(self) -> None:
         invalid = [b'{"session": %b, "cluster_id": "ab"}' % each for each in (b"0", b"-1", b"1e999", b"9" * 20)]
         for target in ("/v1/status", "/v1/sessions"):
@@ -98,6 +101,7 @@ class BrokenServerTests(StoreClientTestCase):
             self.cluster.replace_responses(200, frame(result))
             self.error(ClusterUnreachable, self.client.range())
 
+    @pytest.mark.slow
     def test_write_continues_at_another_member(self) -> None:
         for version, target in enumerate(("/v1/status", "/v1/sessions", "/v1/calls"), 2):
             self.cluster.replace_responses(200, PAGE, ONE, target=target)
@@ -109,6 +113,7 @@ class BrokenServerTests(StoreClientTestCase):
                 self.cluster.replace_responses(status, PAGE)
                 self.error(kind, self.client.put("a", ""))
 
+    @pytest.mark.slow
     def test_error_that_this_version_cannot_read_is_judged_by_its_status(self) -> None:
         for kind, status, body in (
             (OutcomeUnknown, 504, error_body("outcome_unknown", reason=5)),

@@ -51,6 +51,7 @@ class AdministrationTests(StoreClientTestCase):
         self.assertEqual(list(error.reasons), [f"http://{TWO}"])
         self.assertEqual(set(self.addresses()), {TWO})
 
+    @pytest.mark.slow
     def test_at_refuses_the_id_of_a_member_and_asks_for_its_address(self) -> None:
         self.assertRaisesRegex(TypeError, "needs the address of a member, .* not 2", self.client.at, 2)
 
@@ -98,6 +99,7 @@ class FailOverTests(StoreClientTestCase):
         self.result(client.get(b"a"))
         self.assertEqual(self.addresses(), [THREE, THREE, TWO])
 
+    @pytest.mark.slow
     def test_client_fails_over_to_discovered_members(self) -> None:
         client = self.make(THREE)
         self.result(client.get(b"a"))
@@ -105,6 +107,7 @@ class FailOverTests(StoreClientTestCase):
         self.assertEqual(self.result(client.put(b"a", b"1")).version, 1)
         self.assertEqual(self.addresses()[-1], TWO)
 
+    @pytest.mark.slow
     def test_write_with_lost_response_is_applied_once(self) -> None:
         self.result(self.client.put(b"a", b"0"))
         self.cluster.losing_responses = {ONE}
@@ -132,6 +135,7 @@ class FailOverTests(StoreClientTestCase):
             self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
         self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
 
+    @pytest.mark.slow
     def test_write_is_retried_with_backoff_until_a_leader_is_elected(self) -> None:
         self.node.leader_id = None
         writing = self.client.put(b"a", b"1")
@@ -142,6 +146,7 @@ class FailOverTests(StoreClientTestCase):
         self.node.leader_id = 1
         self.assertEqual(self.result(writing, 0.5).version, 1)
 
+    @pytest.mark.slow
     def test_read_without_a_leader_fails_with_not_leader(self) -> None:
         """A member that waits for a leader must give up before the client's timeout, so the caller learns the cause."""
         self.cluster.down = {TWO, THREE}
@@ -163,6 +168,7 @@ class FailOverTests(StoreClientTestCase):
         self.result(self.client.get(b"a"))
         self.assertEqual(self.addresses()[-1], TWO)
 
+    @pytest.mark.slow
     def test_unknown_outcome_does_not_say_that_the_command_has_done_nothing(self) -> None:
         self.result(self.client.put(b"a", b"1"))
         self.node.failure = OutcomeUnknown("the leader stepped down")
@@ -173,6 +179,7 @@ class FailOverTests(StoreClientTestCase):
         self.assertIn("a repetition ended with: no leader is known", text)
         self.assertNotIn("nothing", text)
 
+    @pytest.mark.slow
     def test_error_after_timeout_gives_the_cause_and_whether_the_write_may_have_happened(self) -> None:
         self.node.leader_id = None
         self.error(NotLeader, self.client.put(b"a", b"1"), 10)
@@ -191,6 +198,7 @@ class FailOverTests(StoreClientTestCase):
         self.assertIn("connection", str(error).lower())
         self.assertEqual(self.result(self.client.at("10.0.0.4:8000").get(b"a")).version, 2)
 
+    @pytest.mark.slow
     def test_membership_change_with_unknown_outcome_is_not_retried(self) -> None:
         """A membership change has no session, so a retry could be refused just because the first attempt succeeded."""
         self.cluster.losing_responses = {ONE}
@@ -199,6 +207,7 @@ class FailOverTests(StoreClientTestCase):
         self.cluster.down = {TWO}
         self.result(self.client.remove_member(2))  # a refused connection has certainly changed nothing
 
+    @pytest.mark.slow
     def test_client_backs_off_when_members_are_overloaded(self) -> None:
         self.node.failure = Overloaded("proposals", 10)
         reading = self.client.get(b"a")
@@ -264,12 +273,14 @@ class OtherClusterTests(StoreClientTestCase):
         self.error(WrongCluster, self.client.at(TWO).snapshot())
         self.assertEqual((self.cluster.other.calls, self.cluster.other.applied), ([], 0))
 
+    @pytest.mark.slow
     def test_leader_hint_does_not_redirect_a_write_to_another_cluster(self) -> None:
         self.node.failure, self.node.leader_id = NotLeader(2), 2
         self.error(NotLeader, self.client.put(b"a", b""), 10)
         self.assertIn(TWO, self.addresses())
         self.assertEqual(self.cluster.other.applied, 0)
 
+    @pytest.mark.slow
     def test_client_without_discovery_uses_only_the_given_addresses(self) -> None:
         client = self.make(TUNNEL, discover=False)
         self.result(client.put(b"a", b""))
@@ -277,6 +288,7 @@ class OtherClusterTests(StoreClientTestCase):
         self.error(NotLeader, client.put(b"a", b""), 10)
         self.assertEqual((set(self.addresses()), self.cluster.statuses), ({TUNNEL}, 1))
 
+    @pytest.mark.slow
     def test_client_refuses_a_cluster_that_replaced_the_original(self) -> None:
         """After a restore, the same address serves a cluster with a new id. Only a new client may use that cluster."""
         self.result(self.client.put(b"a", b""))
@@ -294,6 +306,7 @@ class OtherClusterTests(StoreClientTestCase):
         self.assertEqual(self.cluster.other.applied, 0)
         self.assertRaises(ValueError, self.make, ONE, cluster_id="production")
 
+    @pytest.mark.slow
     def test_node_without_a_cluster_serves_status_but_no_reads(self) -> None:
         """A node that has not joined a cluster has no keys, so a read from it would wrongly report a key as missing."""
         self.cluster.other.cluster_id = b""
@@ -304,6 +317,7 @@ class OtherClusterTests(StoreClientTestCase):
         self.error(ClusterUnreachable, self.client.at(ONE).get(b"a", stale=True), 10)
         self.assertEqual(self.result(self.client.at(ONE).status()).cluster_id, "")
 
+    @pytest.mark.slow
     def test_concurrent_first_calls_request_the_cluster_id_once(self) -> None:
         self.cluster.silent = {TUNNEL}
         calls = [self.client.get(b"a") for _ in range(50)]
@@ -328,11 +342,13 @@ class SlowClusterTests(StoreClientTestCase):
         for name in ("propose_with_index", "register_session"):
             self.patch(self.node, name, slow(getattr(self.node, name)))
 
+    @pytest.mark.slow
     def test_first_write_succeeds_on_a_slow_cluster(self) -> None:
         """The first write needs two log entries, because it also registers the session."""
         self.slow_down(4)
         self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 1)
 
+    @pytest.mark.slow
     def test_each_retry_gets_a_longer_timeout(self) -> None:
         self.result(self.client.put(b"a", b""))
         self.slow_down(8)
@@ -341,11 +357,13 @@ class SlowClusterTests(StoreClientTestCase):
         self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 3)
         self.assertEqual(len(self.addresses()), count + 1, "the client keeps the longer timeout")
 
+    @pytest.mark.slow
     def test_call_with_long_timeout_fails_over_early_from_unresponsive_member(self) -> None:
         self.result(self.client.get(b"a"))
         self.cluster.silent = {ONE}
         self.assertEqual(self.result(self.client.transfer_leadership(2, timeout=300), 4), 2)
 
+    @pytest.mark.slow
     def test_leadership_transfer_that_hangs_fails_at_its_timeout(self) -> None:
         self.node.hold = True
         self.error(OutcomeUnknown, self.client.transfer_leadership(2, timeout=2), 2.05)
@@ -360,6 +378,7 @@ class CloseTests(StoreClientTestCase):
         self.clock.advance(0)
         self.successResultOf(closing)
 
+    @pytest.mark.slow
     def test_close_stops_a_write_that_waits_to_be_retried(self) -> None:
         self.result(self.client.put(b"a", b""))
         self.cluster.down = {ONE, TWO, THREE}
@@ -398,12 +417,14 @@ class SessionTests(StoreClientTestCase):
         self.wait(1)
         self.assertEqual(sorted(self.result(each).version for each in writes), list(range(1, 501)))
 
+    @pytest.mark.slow
     def test_write_registers_a_new_session_if_the_old_one_has_expired(self) -> None:
         self.result(self.client.put(b"a", b"1"))
         self.node.sessions.clear()
         self.assertEqual(self.result(self.client.put(b"a", b"2")).version, 2)
         self.assertEqual(len(self.node.sessions), 1)
 
+    @pytest.mark.slow
     def test_write_has_unknown_outcome_if_its_session_expires_between_attempts(self) -> None:
         """The first attempt may have been applied, so a retry in a new session could apply the write twice."""
         self.result(self.client.put(b"a", b"1"))
@@ -414,6 +435,7 @@ class SessionTests(StoreClientTestCase):
         self.assertIn("has expired", str(self.error(OutcomeUnknown, writing, 1)))
         self.assertEqual(self.result(self.client.get(b"a")).version, 2)
 
+    @pytest.mark.slow
     def test_concurrent_first_writes_share_a_session(self) -> None:
         self.cluster.silent = {ONE}
         writing = [self.client.put(b"k%d" % each, b"") for each in range(3)]
@@ -421,6 +443,7 @@ class SessionTests(StoreClientTestCase):
             self.result(each, 4)
         self.assertEqual(len(self.node.sessions), 1)
 
+    @pytest.mark.slow
     def test_writes_waiting_for_a_session_fail_at_their_timeout(self) -> None:
         self.cluster.silent = {ONE, TWO, THREE}
         writing = [self.client.put(b"k%d" % each, b"") for each in range(3)]

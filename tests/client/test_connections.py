@@ -8,6 +8,7 @@ import sys
 from typing import Any
 from unittest import mock, skipUnless
 
+import pytest
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.task import Clock, deferLater
@@ -117,6 +118,7 @@ class SlowLinkTests(SynchronousTestCase):
         self.protocol.dataReceived(b"HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n")
         self.assertIn("302, and was not from a node", str(self.failureResultOf(reading, ClusterUnreachable).value))
 
+    @pytest.mark.slow
     def test_call_cancelled_while_connecting_is_not_retried(self) -> None:
         writing = self.client.put(b"a", b"")
         writing.cancel()
@@ -142,6 +144,7 @@ class DroppedConnectionTests(TestCase):
         self.addCleanup(relay.close)
         return relay
 
+    @pytest.mark.slow
     async def test_one_timeout_discards_all_idle_connections_to_the_member(self) -> None:
         relay, clock = self.relay_to(FakeNode(APPLICATION)), Clock()
         client = KeyValueClient(reactor, [relay.address], discover=False, clock=clock)
@@ -153,6 +156,7 @@ class DroppedConnectionTests(TestCase):
         clock.pump([3, 0.05])
         self.assertEqual((await writing).version, 21)
 
+    @pytest.mark.slow
     async def test_one_timeout_also_discards_idle_connections_to_other_members(self) -> None:
         """
         A NAT may drop all connections at once. If the client kept them, a call would wait on each in turn, with a

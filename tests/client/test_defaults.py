@@ -63,6 +63,7 @@ def start(own: Any, size: int = 3) -> Any:
     return Cluster(own.application, size)
 
 
+@pytest.mark.slow
 def test_defaults_of_the_sender_arrive_in_both_directions() -> None:
     with start(EUR) as cluster, cluster.client(USD.application) as client:
         assert client.propose(USD.Pay()) == USD.Receipt(1, "USD", "EUR")
@@ -74,6 +75,7 @@ def test_defaults_of_the_sender_arrive_in_both_directions() -> None:
         assert next(client.watch(USD.Echo())) == expected
 
 
+@pytest.mark.slow
 def test_clients_for_twisted_and_asyncio_send_defaults_and_leave_out_unknown_ones() -> None:
     async def with_asyncio() -> Any:
         async with cluster.aio_client(NEW_USD.application) as client:
@@ -88,6 +90,7 @@ def test_clients_for_twisted_and_asyncio_send_defaults_and_leave_out_unknown_one
         cluster.wait(client.close())
 
 
+@pytest.mark.slow
 def test_result_with_the_commands_own_type_has_its_defaults() -> None:
     eur = release("EUR", has_own_result=True)
     usd = release("USD", has_own_result=True)
@@ -95,6 +98,7 @@ def test_result_with_the_commands_own_type_has_its_defaults() -> None:
         assert client.propose(usd.Pay()) == usd.Receipt(1, "USD", "EUR")
 
 
+@pytest.mark.slow
 def test_log_and_session_keep_the_encoding_without_defaults() -> None:
     with start(EUR) as cluster, cluster.client(USD.application) as client:
         client.propose(USD.Pay("EUR"))
@@ -109,6 +113,7 @@ def test_log_and_session_keep_the_encoding_without_defaults() -> None:
         assert b"currency" not in reply
 
 
+@pytest.mark.slow
 def test_only_the_fields_that_the_member_lacks_are_left_out() -> None:
     """The member lacks ``Pay.note``, but has ``Price.note``, with another default."""
     prices = [NEW_USD.Price(5)]
@@ -121,6 +126,7 @@ def test_only_the_fields_that_the_member_lacks_are_left_out() -> None:
         assert client.query(NEW_USD.Echo()).number == 1
 
 
+@pytest.mark.slow
 def test_calls_without_an_unknown_field_share_the_timeout_of_the_first() -> None:
     with start(EUR, size=1) as cluster, cluster.client(NEW_EUR.application) as client:
         results = client.watch(NEW_EUR.Echo(), timeout=2)
@@ -161,6 +167,7 @@ def lose_the_reply(cluster: Any, own: Any) -> Any:
         cluster.wait(client.close())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("own", [USD, NEW_USD], ids=["same fields", "new fields"])
 def test_repetition_is_recognised_and_its_result_has_the_defaults(own: Any) -> None:
     with start(EUR) as cluster:
@@ -168,6 +175,7 @@ def test_repetition_is_recognised_and_its_result_has_the_defaults(own: Any) -> N
         assert cluster.query(EUR.Echo()).number == 2
 
 
+@pytest.mark.slow
 def test_command_that_may_have_been_applied_is_not_sent_again_without_the_field() -> None:
     with start(EUR) as cluster:
         cluster.restart(1, NEW_EUR.application)
@@ -180,6 +188,7 @@ def test_command_that_may_have_been_applied_is_not_sent_again_without_the_field(
         assert cluster.query(EUR.Echo()).number == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("at_node", "at_client", "count"),
     [
@@ -205,11 +214,13 @@ def test_default_that_is_too_large_a_number_for_a_client_is_left_out() -> None:
         assert client.propose(spend()) is True
 
 
+@pytest.mark.slow
 def test_command_that_is_too_large_anyway_is_refused() -> None:
     with start(EUR) as cluster, cluster.client() as client, pytest.raises(ProposalTooLarge):
         client.propose(EUR.Pay("E" * 2_000_000))
 
 
+@pytest.mark.slow
 def test_result_that_fits_only_without_its_defaults_is_sent_without() -> None:
     codec = zc.declare_raft_types(response=LIST[EUR.Price]).response_codec(None)
     for count in (10_000, 20_000):  # the first has few defaults, but too many items with the others

@@ -117,6 +117,7 @@ def tls_of(directory: Path, name: str = "") -> ClientTls:
 # Exactly once
 
 
+@pytest.mark.slow
 def test_concurrent_writes_are_each_applied_once_and_get_their_own_results(connect: Connect, node: str) -> None:
     client = connect(node)
     written = results([client.start("put", "key", "") for _ in range(300)])
@@ -138,6 +139,7 @@ def test_write_is_applied_once_if_its_response_breaks_off(connect: Connect, rela
     assert (writing.result(60).version, client.get("key").version) == (2, 2)
 
 
+@pytest.mark.slow
 def test_write_without_any_response_has_an_unknown_outcome_and_is_applied_once(connect: Connect, relay: Relay) -> None:
     client = connect(relay.address)
     client.put("key", "")
@@ -160,6 +162,7 @@ def test_change_of_members_is_not_repeated_once_it_was_sent(connect: Connect, re
     assert relay.requests.count(b"DELETE") == 1
 
 
+@pytest.mark.slow
 def test_large_values_arrive_whole_and_an_oversized_one_is_refused(connect: Connect, node: str) -> None:
     client, value = connect(node), os.urandom(1 << 20)
     results([client.start("put", key, value) for key in "abc"])
@@ -172,6 +175,7 @@ def test_large_values_arrive_whole_and_an_oversized_one_is_refused(connect: Conn
 # Failover and connections
 
 
+@pytest.mark.slow
 def test_call_fails_over_from_members_that_refuse_or_are_silent(
     connect: Connect, node: str, silent: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +213,7 @@ def test_connection_that_was_closed_while_idle_causes_no_unknown_outcome(connect
         client.remove_member(9)
 
 
+@pytest.mark.slow
 def test_one_timeout_discards_all_connections_that_a_nat_has_dropped(
     connect: Connect, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,6 +235,7 @@ def test_backup_refuses_a_coroutine_function_which_would_write_nothing(connect: 
         connect(relay.address).backup(write)
 
 
+@pytest.mark.slow
 def test_backup_arrives_whole_in_chunks(connect: Connect, relay: Relay) -> None:
     client, chunks = connect(relay.address), list[bytes]()
     client.put("large", random.Random(0).randbytes(1 << 20))
@@ -266,6 +272,7 @@ def test_close_ends_calls_in_progress_and_refuses_later_ones(connect: Connect, r
     assert [type(each.exception(60)) for each in calls] == [OutcomeUnknown, ClientClosed, ClientClosed]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connect", ["twisted", "asyncio"], indirect=True)
 @pytest.mark.parametrize("keep", [0, -3])
 def test_response_to_a_cancelled_call_reaches_no_other(connect: Connect, relay: Relay, keep: int) -> None:
@@ -284,6 +291,7 @@ def test_response_to_a_cancelled_call_reaches_no_other(connect: Connect, relay: 
 # Timeouts
 
 
+@pytest.mark.slow
 def test_timeout_covers_a_silent_node_and_a_silent_handshake(
     connect: Connect, silent: str, secure_node: tuple[str, Path]
 ) -> None:
@@ -292,6 +300,7 @@ def test_timeout_covers_a_silent_node_and_a_silent_handshake(
             connect(silent, tls=tls).put("key", "", timeout=0.2)
 
 
+@pytest.mark.slow
 def test_upload_that_the_node_never_reads_has_certainly_changed_nothing(connect: Connect, relay: Relay) -> None:
     client, resume = connect(relay.address), threading.Event()
     client.put("key", "")
@@ -301,6 +310,7 @@ def test_upload_that_the_node_never_reads_has_certainly_changed_nothing(connect:
     resume.set()
 
 
+@pytest.mark.slow
 def test_timeout_covers_a_response_that_trickles(connect: Connect, relay: Relay) -> None:
     def trickle(_data: bytes, client: socket.socket) -> bytes:
         client.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 99999\r\n\r\n\1")
@@ -315,6 +325,7 @@ def test_timeout_covers_a_response_that_trickles(connect: Connect, relay: Relay)
         client.get("key", timeout=1)
 
 
+@pytest.mark.slow
 def test_timeout_covers_a_name_lookup_of_which_only_one_runs(connect: Connect, names: dict[str, Any]) -> None:
     resume, lookups = threading.Event(), count()
     names["hangs.test"] = lambda: (next(lookups), resume.wait(120), ["127.0.0.1"])[2]
@@ -326,6 +337,7 @@ def test_timeout_covers_a_name_lookup_of_which_only_one_runs(connect: Connect, n
     assert next(lookups) == 1
 
 
+@pytest.mark.slow
 def test_name_is_tried_at_each_address_and_looked_up_again_after_a_failure(
     connect: Connect, relay: Relay, names: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,6 +375,7 @@ def test_attempt_that_hangs_at_a_former_address_follows_the_name(
 # TLS and tokens
 
 
+@pytest.mark.slow
 def test_tls_authenticates_the_node_by_its_name_and_the_client_by_its_certificate(
     connect: Connect, secure_node: tuple[str, Path], names: dict[str, Any]
 ) -> None:
@@ -424,6 +437,7 @@ def test_client_works_below_a_path_at_a_proxy_that_closes_each_connection(connec
     assert relay.accepted == relay.requests.count(b" /a%20b/v1/") == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("response", "error"),
     [
@@ -483,6 +497,7 @@ class Interrupt(BaseException):
     """Stands for ``KeyboardInterrupt``, which would end the test run if it escaped."""
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore::ResourceWarning")
 def test_ctrl_c_at_any_point_of_a_write_leaves_the_client_usable(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -546,6 +561,7 @@ def test_loops_that_run_one_after_the_other_share_one_connection_and_session(rel
     assert (relay.accepted, relay.requests.count(b"/v1/sessions")) == (1, 1)
 
 
+@pytest.mark.slow
 def test_loops_in_several_threads_share_a_client_and_its_limits(node: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def write() -> list[int]:
         return [each.version for each in await asyncio.gather(*(client.put("key", "") for _ in range(50)))]
@@ -604,6 +620,7 @@ def output_of(program: str, address: str, driver: str) -> list[str]:
     return done.stdout.split()
 
 
+@pytest.mark.slow
 @without_twisted
 def test_program_that_only_calls_starts_no_thread_and_loads_neither_twisted_nor_the_node(
     node: str, driver: str
@@ -616,6 +633,7 @@ def test_program_that_only_calls_starts_no_thread_and_loads_neither_twisted_nor_
     assert output_of(program, node, driver) == ["1", "1"]
 
 
+@pytest.mark.slow
 @without_twisted
 def test_parent_and_forked_children_have_connections_and_sessions_of_their_own(node: str, driver: str) -> None:
     program = """
@@ -632,6 +650,7 @@ def test_parent_and_forked_children_have_connections_and_sessions_of_their_own(n
     assert output_of(program, node, driver) == ["0", "0", "0", "82"]
 
 
+@pytest.mark.slow
 @without_twisted
 @pytest.mark.skipif(not hasattr(select, "poll"), reason="needs poll")
 def test_client_works_with_descriptors_that_select_cannot_take(node: str, driver: str) -> None:
@@ -645,6 +664,7 @@ def test_client_works_with_descriptors_that_select_cannot_take(node: str, driver
     assert output_of(program, node, driver) == ["1"]
 
 
+@pytest.mark.slow
 @without_twisted
 def test_client_leaves_the_files_alone_that_a_daemon_opens_after_closing_all_descriptors(
     node: str, driver: str, tmp_path: Path
@@ -662,6 +682,7 @@ def test_client_leaves_the_files_alone_that_a_daemon_opens_after_closing_all_des
     assert [each.read_text() for each in tmp_path.iterdir()] == ["own"] * 10
 
 
+@pytest.mark.slow
 @without_twisted
 def test_first_call_works_in_an_atexit_function_even_with_a_host_name(node: str, driver: str) -> None:
     """From Python 3.12 on, no thread can be started there."""

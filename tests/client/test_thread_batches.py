@@ -118,6 +118,7 @@ def test_slow_call_holds_up_no_other_of_its_request(scene: Scene, keys: tuple[st
     assert (reads["slow"].result(30), scene.requests[4:]) == ("slow", [list(keys)])
 
 
+@pytest.mark.slow
 def test_timeout_ends_only_its_own_call(scene: Scene) -> None:
     patient, hurried = scene.start("slow a"), scene.start("slow b", timeout=0.5)
     assert isinstance(hurried.exception(30), ClusterUnreachable)

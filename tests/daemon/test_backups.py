@@ -75,6 +75,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual(backup.end.last, astuple(self.leader.metrics().last))
         self.assertEqual(os.stat(self.directory).st_mode & 0o077, 0)
 
+    @pytest.mark.slow
     def test_members_sharing_a_directory_take_each_backup_once(self) -> None:
         taken: list[int] = []
         for node in self.cluster.nodes.values():
@@ -117,6 +118,7 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual(len(self.names()), 2)
         self.assertNotIn(wrong, self.names())
 
+    @pytest.mark.slow
     def test_backup_is_skipped_if_it_would_fill_the_data_disk(self) -> None:
         """A backup on the same disk as the data directory must not take the space that the node needs."""
         original = self.leader.metrics

@@ -56,6 +56,7 @@ def in_memory(directory: str, machine: zc.IStateMachine, reactor: object) -> Any
     return implementer(IStateMachineStore)(type("OwnStore", (), members))()
 
 
+@pytest.mark.slow
 def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_and_restarts(tmp_path: Path) -> None:
     three = members(3)
     addresses = [each.client_address for each in three]
@@ -78,6 +79,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
     assert {path.name for path in (tmp_path / "1").iterdir()} == OWN_FILES
 
 
+@pytest.mark.slow
 def test_own_log_store_is_refused_for_a_directory_with_our_log(tmp_path: Path) -> None:
     one = members(1)
     with blocking.Node(1, one, tmp_path, NOTES, config=QUICK) as node:
@@ -96,6 +98,7 @@ def test_forgotten_log_store_is_refused_instead_of_starting_an_empty_cluster(tmp
         blocking.Node(1, one, tmp_path, NOTES, config=QUICK).start()
 
 
+@pytest.mark.slow
 def test_own_log_store_that_has_lost_its_data_is_refused_until_that_is_back(tmp_path: Path) -> None:
     never = zc.ConsensusConfig(snapshot_policy="never")  # a snapshot would show the loss, too
     start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=never, log_store=SqliteLogStore)
@@ -110,6 +113,7 @@ def test_own_log_store_that_has_lost_its_data_is_refused_until_that_is_back(tmp_
         assert node.read_state(list) == ["kept"]
 
 
+@pytest.mark.slow
 def test_own_log_store_may_be_empty_again_if_it_had_no_cluster_or_is_in_memory(tmp_path: Path) -> None:
     stores: dict[str, Any] = {
         "log_store": lambda _, node_id, reactor: zc.MemLogStore(node_id),
@@ -124,6 +128,7 @@ def test_own_log_store_may_be_empty_again_if_it_had_no_cluster_or_is_in_memory(t
         node.shutdown()  # raises the cause of a failure
 
 
+@pytest.mark.slow
 def test_node_with_our_log_store_in_another_directory_keeps_waiting_for_its_peers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +214,7 @@ def settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., N
     return set_variables
 
 
+@pytest.mark.slow
 def test_configuration_names_stores_and_transport(tmp_path: Path, settings: Callable[..., None]) -> None:
     settings(
         STORAGE__LOG_STORE=f"{__name__}:own_log",
@@ -256,6 +262,7 @@ def other_log(directory: str, node_id: int, reactor: object) -> RewritingLogStor
     return own_log(f"{directory}/other", node_id, reactor)
 
 
+@pytest.mark.slow
 def test_own_log_store_may_be_renamed_but_not_replaced_by_an_empty_one(tmp_path: Path) -> None:
     start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=QUICK, state_machine=in_memory)
     with start(log_store=own_log) as node:
@@ -267,6 +274,7 @@ def test_own_log_store_may_be_renamed_but_not_replaced_by_an_empty_one(tmp_path:
         assert node.read_state(list) == ["kept"]
 
 
+@pytest.mark.slow
 def test_own_snapshot_store_is_refused_for_a_directory_with_our_snapshots_which_still_works(tmp_path: Path) -> None:
     start = partial(blocking.Node, 1, members(1), tmp_path, NOTES, config=QUICK)
     with start() as node:

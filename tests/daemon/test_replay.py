@@ -9,6 +9,8 @@ import tracemalloc
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.kits.applications import library
 from tests.kits.cli import segments
@@ -78,6 +80,7 @@ class ReplayTests(LibraryTestCase):
         (self.data / "own-log-store").write_text("sqlite_log:make")
         self.assertIn("replay a backup", str(self.assertRaises(CannotReplay, zc.replay, library.good, self.data)))
 
+    @pytest.mark.slow
     def test_memory_does_not_grow_with_the_log(self) -> None:
         application = zc.Application(lambda: zc.FunctionStateMachine({}, lambda _state, _command: None))
         self.start(application, snapshot_policy="never")
@@ -146,11 +149,13 @@ class RunningNodeTests(LibraryTestCase):
     def test_replay_completes_although_the_node_deletes_its_snapshot_and_its_log_meanwhile(self) -> None:
         self.assertEqual(self.replay_while_files_are_replaced().count, 50)
 
+    @pytest.mark.slow
     def test_deleted_file_that_could_not_be_kept_open_is_not_reported_as_damage(self) -> None:
         self.patch(_history, "_MAX_OPEN_FILES", 1)
         error = self.assertRaises(CannotReplay, self.replay_while_files_are_replaced)
         self.assertIn("meanwhile; try again", str(error))
 
+    @pytest.mark.slow
     def test_files_that_are_replaced_at_any_step_of_opening_the_directory_are_no_damage(self) -> None:
         self.patch(_history, "_RETRY_SECONDS", 0)
         for method in ("list", "read"):

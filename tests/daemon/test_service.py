@@ -160,6 +160,7 @@ class OptionsTests(SynchronousTestCase):
             self.assertEqual(code, expected, err)
             self.assertIn(message, err)
 
+    @pytest.mark.slow
     def test_check_refuses_an_initial_state_that_is_too_large(self) -> None:
         module = self.write_module(
             "application = zc.Application(lambda: zc.FunctionStateMachine([bytes(20 << 20)], max))\n"
@@ -320,6 +321,7 @@ class GarbageCollectorTests(SynchronousTestCase):
         self.assertLess(examined[1], 100_000)
         self.assertLess(examined[2], len(state) / 2, f"even with {len(recovered)} frozen objects")
 
+    @pytest.mark.slow
     def test_garbage_is_collected_periodically_when_allocations_and_frees_balance(self) -> None:
         """Python collects when allocations exceed frees, which never happens while a full history replaces entries."""
         seconds = count()  # so that each collection is a long one
@@ -371,6 +373,7 @@ class GarbageCollectorTests(SynchronousTestCase):
         gc.freeze()
         return weakref.ref(cycle)
 
+    @pytest.mark.slow
     def test_frozen_cycles_are_collected_when_memory_has_grown_by_half(self) -> None:
         clock, memory, cycle = Clock(), (100, 100), self.frozen_cycle()
         collect_on_growth(
@@ -386,6 +389,7 @@ class GarbageCollectorTests(SynchronousTestCase):
             self.assertIsNone(cycle())
             self.assertLess(len(gc.get_objects()), 1000, "the survivors are frozen again")
 
+    @pytest.mark.slow
     def test_full_collection_comes_less_often_after_one_that_has_freed_nothing(self) -> None:
         clock, memory, collected_at = Clock(), 100, []
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: 0, lambda: (memory,))
@@ -395,6 +399,7 @@ class GarbageCollectorTests(SynchronousTestCase):
             collected_at += [memory] * (cycle() is None)
         self.assertEqual(collected_at, [200, 700, 2900, 11_700])
 
+    @pytest.mark.slow
     def test_memory_growth_from_more_connections_triggers_no_full_collection(self) -> None:
         clock, connections, memory = Clock(), 0, 100
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: connections, lambda: (memory,))
@@ -407,6 +412,7 @@ class GarbageCollectorTests(SynchronousTestCase):
         clock.advance(2)
         self.assertIsNone(cycle())
 
+    @pytest.mark.slow
     def test_full_collection_with_thousands_of_connections_waits_for_fourfold_growth_after_their_own(self) -> None:
         clock, connections, memory, collected_at = Clock(), 0, 100, []
         collect_on_growth(BackgroundTasks(clock, mock.Mock()).repeat, lambda: connections, lambda: (memory,))

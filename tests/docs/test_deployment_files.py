@@ -52,6 +52,7 @@ class DeployTests(SynchronousTestCase):
         self.assertEqual(kustomization["configMapGenerator"], [{"name": mounted, "files": ["node.toml"]}])
         self.assertNotIn("generatorOptions", kustomization)  # it could switch off the hash that rolls the pods
 
+    @pytest.mark.slow
     def test_kubernetes_objects_and_their_node_configuration_are_valid(self) -> None:
         with (BASE / "resources.yaml").open(encoding="utf-8") as file:
             objects: dict[str, Any] = {each["kind"]: each for each in yaml.safe_load_all(file)}

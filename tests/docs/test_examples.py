@@ -186,6 +186,7 @@ class SchedulerExampleTests(SynchronousTestCase):
         self.assertEqual(names, sorted(set(names)), "a container runs twice at the same time")
         return names
 
+    @pytest.mark.slow
     def test_leader_crash_reschedules_only_the_containers_on_its_machine(self) -> None:
         names = [f"c{n}" for n in range(6)]
         self.cluster.result(self.cluster.leader().wait_until(lambda state: len(state.machines) == 3))

@@ -6,6 +6,7 @@ import re
 import textwrap
 from typing import Any
 
+import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.kits.examples import PROGRAMS, example
@@ -35,6 +36,7 @@ def functions_for(module: Any) -> dict[str, Any]:
 
 
 class MachineChangesPageTests(LibraryTestCase):
+    @pytest.mark.slow
     def test_stock_goes_through_a_new_field_and_a_new_layout(self) -> None:
         cluster: Cluster = self.enterContext(Cluster(FIRST.application))
         cluster.propose(FIRST.Add("apple", 5))
@@ -69,6 +71,7 @@ class MachineChangesPageTests(LibraryTestCase):
             cluster.restart(node_id, without_copy)
         self.assertEqual(cluster.read_state(lambda stock: stock.items["apple"].sold), 1)
 
+    @pytest.mark.slow
     def test_test_of_the_upgrade_passes(self) -> None:
         functions_for(THIRD)["test_upgrade"]()
 

@@ -75,6 +75,7 @@ class SimulationExampleTests(SynchronousTestCase):
 
 
 class ExamplesOfTestsTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_tests_of_the_seats_and_the_shop_pass(self) -> None:
         names = vars(example("test_seats")) | vars(example("test_flask_seats")) | vars(example("test_shop"))
         tests = [each for name, each in names.items() if name.startswith("test_")]
@@ -133,6 +134,7 @@ class LeasesExampleTests(SynchronousTestCase):
         program = example("leases")
         self.documents, self.lost = program.Documents, program.LeaseLost
 
+    @pytest.mark.slow
     def test_lease_keeps_its_token_while_it_is_renewed_and_gets_a_larger_one_after_it_has_expired(self) -> None:
         acquire = self.documents.acquire
         with Cluster(self.documents) as cluster:
@@ -145,6 +147,7 @@ class LeasesExampleTests(SynchronousTestCase):
             cluster.skip(31)
             self.assertEqual(cluster.propose(acquire("plan", "bert", 30)), first + 2)
 
+    @pytest.mark.slow
     def test_lease_ends_although_the_application_has_an_expiry_of_its_own(self) -> None:
         def _expire(self: Any, name: str) -> None:
             pass
@@ -155,6 +158,7 @@ class LeasesExampleTests(SynchronousTestCase):
             cluster.skip(31)
             self.assertIsNotNone(cluster.propose(application.acquire("plan", "bert", 30)))
 
+    @pytest.mark.slow
     def test_document_is_saved_only_with_the_token_of_its_current_lease(self) -> None:
         documents = self.documents
         with Cluster(documents) as cluster:
@@ -166,6 +170,7 @@ class LeasesExampleTests(SynchronousTestCase):
             self.assertRaises(self.lost, cluster.propose, documents.save("plan", "replaced", old))
             self.assertEqual(cluster.query(documents.text("plan")), "first")
 
+    @pytest.mark.slow
     def test_restored_cluster_keeps_the_timers_and_repeats_no_token_that_the_backup_lacks(self) -> None:
         application = Application(self.documents)
         cluster = DiskCluster(self, application=lambda: (application.make_machine(),))
@@ -197,6 +202,7 @@ class LeasesExampleTests(SynchronousTestCase):
 
 
 class RemindersExampleTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_reminder_is_sent_by_the_new_leader_after_a_crash(self) -> None:
         program = example("reminders")
         with Cluster(program.reminders) as cluster, contextlib.redirect_stdout(io.StringIO()) as printed:

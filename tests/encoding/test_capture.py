@@ -80,6 +80,7 @@ class FuzzTests(SynchronousTestCase):
         self.assertGreater(counts.count("saved"), len(seeds) / 2)
         self.assertIn("refused as shared", counts)
 
+    @pytest.mark.slow
     def test_changes_during_encoding_affect_neither_bytes_nor_refusals(self) -> None:
         self.check(range(100))
 
@@ -239,6 +240,7 @@ class ObstacleTests(SynchronousTestCase):
             kind = dataclasses.make_dataclass("Keys", [("keys", list[key])], namespace=namespace)
             self.assertIn(".x.index: it has a key or a member that can be changed", self.obstacle(kind, kind([key(1)])))
 
+    @pytest.mark.slow
     def test_field_that_is_computed_when_it_is_read_is_an_obstacle(self) -> None:
         """The code of the class would run on a copy, whose large containers can only be iterated."""
         fields: Any = [("numbers", list[int]), ("first", int, dataclasses.field(init=False))]

@@ -7,6 +7,7 @@ import tempfile
 from select import select
 from typing import Any, cast
 
+import pytest
 from twisted.internet import reactor as _reactor
 from twisted.internet import tcp
 from twisted.internet.defer import Deferred, gatherResults
@@ -126,6 +127,7 @@ class SilentlyDroppedConnectionTests(RelayedTestCase):
             reply.callback(REPLIES["append" if isinstance(request, AppendRequest) else "operate"])
         self.assertEqual(await gatherResults(calls), [REPLIES["append"], REPLIES["operate"]])
 
+    @pytest.mark.slow
     async def test_one_timeout_closes_all_pooled_connections_to_the_peer(self) -> None:
         names = ["append"] * 10 + ["vote"] * 3
         await gatherResults([self.call(name) for name in names])

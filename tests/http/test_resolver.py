@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
+import pytest
 from twisted.internet.address import IPv4Address, IPv6Address
 from twisted.internet.error import DNSLookupError
 from twisted.internet.interfaces import IHostnameResolver
@@ -226,6 +227,7 @@ class NamedEndpointTests(ResolverTestCase):
 
 
 class ProcessTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_process_exits_while_a_lookup_hangs(self) -> None:
         """The thread of the lookup cannot be interrupted, so the process must not wait for it."""
         program = (

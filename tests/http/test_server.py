@@ -7,6 +7,7 @@ from itertools import cycle
 from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet import tcp
@@ -558,6 +559,7 @@ class OverloadTests(SiteTestCase):
             self.assertIn(b"200 OK", wire.value())
         self.assertLess(self.response_count(), 20)
 
+    @pytest.mark.slow
     def test_waiting_requests_leave_slots_for_probes_and_administration(self) -> None:
         """An operator must be able to reach the node even while many reads are waiting for a quorum."""
         wires = []
@@ -931,6 +933,7 @@ class SmugglingTests(SiteTestCase):
         self.send(b"GET / HTTP/1.1", b"Host: x")
         self.assertEqual([request.getHeader(b"authorization") for request in self.echo.requests], [None, None])
 
+    @pytest.mark.slow
     @given(
         st.lists(st.tuples(st.booleans(), st.lists(_TRICKY, max_size=3), st.booleans()), min_size=1, max_size=4),
         st.lists(st.integers(1, 40), min_size=1),

@@ -143,6 +143,7 @@ def test_voter_that_is_added_without_waiting_gets_its_vote_later() -> None:
         cluster.advance_until(lambda: cluster.members().voter_ids == {1, 2, 3, 4})
 
 
+@pytest.mark.slow
 def test_without_a_majority_only_the_calls_of_one_member_work() -> None:
     with Cluster(COUNTER) as cluster:
         cluster.partition([1], [2])

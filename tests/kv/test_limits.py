@@ -163,11 +163,13 @@ class Limits(Mixin):
             turn(self.cluster.clock)
             self.assertLess(tracemalloc.get_traced_memory()[0], 2 * MEMORY)
 
+    @pytest.mark.slow
     def test_unread_responses_stay_within_the_limit_for_memory(self) -> None:
         self.cluster.result(self.stores[self.node.node_id].execute(ANYBODY, kv.Put(KEY, bytes(LARGE))))
         self.assert_memory_is_bounded(lambda: [self.read("reader", reads=False) for _ in range(60)])
         self.assertGreater(self.admission.refused, 0)
 
+    @pytest.mark.slow
     def test_silent_connection_without_a_token_is_closed(self) -> None:
         transport = self.connect_silently()
         self.cluster.run(80, step=0.5)
@@ -194,6 +196,7 @@ class Limits(Mixin):
         self.assertFalse(any(each.has_ended() for each in exchanges))
         self.assertEqual(self.admission.free_slots(RequestKind.DATA), self.slots)
 
+    @pytest.mark.slow
     def test_status_names_the_client_that_holds_the_slots_and_not_the_one_that_is_refused(self) -> None:
         self.cluster.isolate(self.node)
         exchanges = [self.read("reader") for _ in range(self.slots)]
@@ -243,6 +246,7 @@ class EtcdLimits(Limits):
         self.assert_memory_is_bounded(lambda: [self.list_leases("reader") for _ in range(30)], seconds=3)
         self.assertGreater(self.admission.refused, 0)
 
+    @pytest.mark.slow
     def test_unread_events_stay_within_the_limit_for_memory(self) -> None:
         for _ in range(60):
             self.watch_key("reader")
@@ -252,6 +256,7 @@ class EtcdLimits(Limits):
         )
         self.assertGreater(self.admission.refused, 0)
 
+    @pytest.mark.slow
     def test_watches_of_a_revoked_token_keep_no_events_while_they_wait_to_be_aborted(self) -> None:
         self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
         for _ in range(60):
@@ -306,6 +311,7 @@ class NativeTests(Http1Limits, EtcdCase):
     def wait_for_many(self, client: str) -> list[Exchange]:
         return [self.read(client) for _ in range(MANY)]
 
+    @pytest.mark.slow
     def test_no_path_gives_a_slot_to_a_client_without_rights(self) -> None:
         self.take_all_slots()
         for start in ("GET /v1/members", "GET /v1/status", "GET /v1/unknown", "PATCH /v1/kv/key", "GET /app"):
@@ -396,12 +402,14 @@ class GrpcTests(EtcdLimits, EtcdCase):
         transport: StringTransport = self.client.transport
         return transport
 
+    @pytest.mark.slow
     def test_silent_connection_that_has_shown_a_token_stays_open(self) -> None:
         self.cluster.until(self.read("reader").has_ended)
         self.cluster.run(80, step=0.5)
         self.client.pump()
         self.assertEqual((self.client.is_connected, self.client.goaway), (True, None))
 
+    @pytest.mark.slow
     def test_unread_keepalives_hold_little_memory(self) -> None:
         tracemalloc.start()
         self.addCleanup(tracemalloc.stop)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survivors
@@ -47,6 +48,7 @@ class NewClusterTests(SynchronousTestCase):
     def start(self, *ids: int) -> list[ConsensusNode]:
         return [self.cluster.make(node_id) for node_id in ids]
 
+    @pytest.mark.slow
     def test_restored_cluster_skips_to_a_new_revision_and_old_watches_fail(self) -> None:
         """Clients may have seen revisions that the backup lacks, so the revision jumps to the time in microseconds."""
         leader = self.cluster.bootstrap(1, 2, 3)

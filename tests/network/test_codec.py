@@ -225,6 +225,7 @@ class RoundTripTests(SynchronousTestCase):
         self.assertEqual([each.raw for each in frame.message.entries], [each.raw for each in request.entries])
         self.assertTrue(all(type(each) is Entry and type(each.raw) is bytes for each in frame.message.entries))
 
+    @pytest.mark.slow
     def test_largest_valid_requests_fit_the_size_limits_of_their_rpcs(self) -> None:
         """Every receiver must accept the largest message that any valid configuration lets a sender send (A-28)."""
         config = ConsensusConfig(max_proposal_bytes=16 << 20, _max_payload_bytes=16 << 20, max_payload_entries=5000)

@@ -80,6 +80,7 @@ class ProposeTests(NodeTestCase):
         self.assertEqual((error.reason, error.message, error.details), ("sold_out", "as asked for", {"key": 1}))
         self.assertIsNone(self.cluster.result(self.leader.propose(["set", "a", 1])))
 
+    @pytest.mark.slow
     def test_apply_context_has_index_leader_time_and_elapsed_time(self) -> None:
         """The context's values come from the log entry, so they are the same on every node (H-80)."""
         index, time_ms, before = self.cluster.result(self.leader.propose(["time"]))

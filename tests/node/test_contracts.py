@@ -434,6 +434,7 @@ class StoreTests(ContractTestCase):
             self.check_snapshots("", factory, lambda *_: None, "returned None")
         self.assert_blames(lambda _, store: change(store, "", "newest", lambda _: None), "publish", "newest does not")
 
+    @pytest.mark.slow
     def test_wrong_attributes_and_parts_of_results_stop_the_node(self) -> None:
         def with_attributes(**attributes: object) -> Callable[..., Any]:
             def make(real: Any, manifest: object) -> Any:
@@ -461,6 +462,7 @@ class StoreTests(ContractTestCase):
         self.cluster.error(first)
         self.assertIn("MemLogStore.write fired before an earlier", str(self.cluster.result(node.when_stopped())))
 
+    @pytest.mark.slow
     def test_write_that_never_fires_is_reported(self) -> None:
         leader = self.cluster.bootstrap(1, 2, 3)
         follower = self.cluster.followers()[0]
@@ -482,6 +484,7 @@ class NetworkTests(ContractTestCase):
     def network_of(self, node: ConsensusNode) -> Any:
         return node._runtime.network
 
+    @pytest.mark.slow
     def test_call_that_breaks_its_contract_is_reported_and_another_member_leads(self) -> None:
         for problem, replacement in (ANY_METHOD | {"returned None, and not a": NOTHING}).items():
             with self.subTest(problem):

@@ -202,6 +202,7 @@ class PowerFailureTests(SynchronousTestCase):
         self.assertGreater(len(led), 1)
         self.assertGreater(cluster.leader().metrics().purged, 60, "most of the 90 commands should be only in snapshots")
 
+    @pytest.mark.slow
     def test_cluster_keeps_terms_and_data_when_all_nodes_lose_power(self) -> None:
         """No node may forget its term or an acknowledged command (J-01, J-80)."""
         cluster = DiskCluster(self, snapshot_logs_since_last=50, max_in_snapshot_log_to_keep=5)

@@ -109,6 +109,7 @@ class LargeRequestTests(NodeTestCase):
 
 
 class DroppedConnectionTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_calls_at_a_follower_succeed_within_five_seconds_after_a_nat_has_dropped_its_connections(self) -> None:
         cluster = NodeCluster(self)
         cluster.network = MemoryNetwork(cluster.clock, cluster.random, streams=True)
@@ -125,6 +126,7 @@ class DroppedConnectionTests(SynchronousTestCase):
 
 
 class HighLatencyLinkTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_long_round_trips_cause_warning_unless_profile_is_wan(self) -> None:
         for profile, warnings in (("lan", 2), ("wan", 0)):
             cluster, lines = NodeCluster(self, profile=profile), log_lines(self)
@@ -134,6 +136,7 @@ class HighLatencyLinkTests(SynchronousTestCase):
             self.assertEqual(len([line for line in lines if 'set profile = "wan"' in line]), warnings)
             self.assertEqual(len(problems_of(leader, "link_slow")), warnings)
 
+    @pytest.mark.slow
     def test_wan_profile_lengthens_proposal_timeout(self) -> None:
         cluster = NodeCluster(self, profile="wan")
         leader = cluster.bootstrap(1, 2, 3)

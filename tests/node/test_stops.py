@@ -183,6 +183,7 @@ class InterruptedOperationTests(SynchronousTestCase):
         self.cluster = NodeCluster(self)
         self.node = self.cluster.bootstrap(1, 2, 3)
 
+    @pytest.mark.slow
     def test_exception_while_submitting_an_operation_fails_all_queued_ones(self) -> None:
         """The operation that hit the bug and all those queued after it must complete (H-87)."""
         cases: dict[str, Callable[[ConsensusNode], list[Deferred[Any]]]] = {
@@ -377,6 +378,7 @@ class StopTests(SynchronousTestCase):
         self.failureResultOf(removing, OutcomeUnknown)
         self.failureResultOf(adding, OutcomeUnknown)
 
+    @pytest.mark.slow
     def test_stopped_node_refuses_every_operation(self) -> None:
         node = self.cluster.bootstrap(1)
         self.cluster.result(node.shutdown())
@@ -481,6 +483,7 @@ class StopTests(SynchronousTestCase):
         self.assertLess(cluster.clock.seconds() - started, leader._node.config.election_timeout_min)
         self.assertEqual(new.machine.state, {"a": 1})
 
+    @pytest.mark.slow
     def test_shutdown_does_not_wait_for_members_that_stop_too(self) -> None:
         """When all nodes get SIGTERM, the transfer target may stop before or at any time during the transfer."""
         for steps in range(12):
@@ -520,6 +523,7 @@ class StopTests(SynchronousTestCase):
 
 
 class LastNotificationTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_subscribers_learn_of_every_kind_of_stop(self) -> None:
         def break_an_invariant(node: ConsensusNode) -> None:
             def run() -> None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pytest
 from twisted.application.service import Service
 from twisted.internet.defer import Deferred
 
@@ -50,6 +51,7 @@ class WrongThreadTests(NodeTestCase):
         self.assertIsInstance(error, RuntimeError, repr(call))
         self.assertIn("blockingCallFromThread", str(error))
 
+    @pytest.mark.slow
     def test_every_method_raises_in_wrong_thread_and_has_no_effect(self) -> None:
         node: Any = self.leader
         before = node.metrics().last
@@ -71,6 +73,7 @@ class WrongThreadTests(NodeTestCase):
         self.cluster.result(self.leader.shutdown())
         self.assert_refused(self.leader.propose, 1)
 
+    @pytest.mark.slow
     def test_node_can_be_created_in_one_thread_and_run_in_another(self) -> None:
         text = IN_BACKGROUND.replace("7001", str(*free_ports(1)))
         with tempfile.TemporaryDirectory() as directory:

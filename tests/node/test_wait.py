@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
@@ -17,6 +18,7 @@ from ..kits.turns import turn
 
 
 class WaitTests(NodeTestCase):
+    @pytest.mark.slow
     def test_wait_for_applied_index_fires_once_the_entry_is_applied(self) -> None:
         index = self.leader.metrics().last_applied + 1
         waiting = self.follower.wait.applied_index_at_least(index, timeout=5.0)
@@ -39,9 +41,11 @@ class WaitTests(NodeTestCase):
         error = self.cluster.error(self.leader.wait.voter_ids({1, 2}, timeout=0.5), DeadlineExceeded)
         self.assertEqual(error.operation, "waiting for the voters [1, 2]")
 
+    @pytest.mark.slow
     def test_wait_fires_immediately_if_condition_already_holds(self) -> None:
         self.successResultOf(self.leader.wait.metrics(lambda metrics: metrics.role == "leader"))
 
+    @pytest.mark.slow
     def test_wait_fails_at_its_timeout(self) -> None:
         """The error names what the caller was waiting for (J-47)."""
         error = self.cluster.error(
@@ -49,6 +53,7 @@ class WaitTests(NodeTestCase):
         )
         self.assertEqual(error.operation, "waiting for rain")
 
+    @pytest.mark.slow
     def test_exception_in_predicate_fails_the_wait(self) -> None:
         self.failureResultOf(self.leader.wait.metrics(lambda m: bool(1 / 0)), ZeroDivisionError)
         calls: list[Any] = []
@@ -61,6 +66,7 @@ class WaitTests(NodeTestCase):
         self.cluster.result(self.leader.propose(["time"]))
         self.failureResultOf(waiting, ZeroDivisionError)
 
+    @pytest.mark.slow
     def test_cancelled_wait_fails_with_cancelled_error(self) -> None:
         waiting = self.leader.wait.metrics(lambda m: False, timeout=5.0)
         waiting.cancel()

@@ -10,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.system import child_environment, free_ports
@@ -90,6 +91,7 @@ class WorkerProcessTests(SynchronousTestCase):
                 process.send_signal(end)
             return process.wait(60)
 
+    @pytest.mark.slow
     def test_forked_worker_blocks_node_restart_only_after_a_crash(self) -> None:
         """After a crash the worker still holds the ports, and the error names forking as the cause."""
         self.assertEqual(self.run_until("fork", signal.SIGTERM), 0)
@@ -98,6 +100,7 @@ class WorkerProcessTests(SynchronousTestCase):
         self.assertRegex((self.directory / "errors").read_text(), "Address already in use.* fork")
         RealFileSystem().lock(str(self.directory / "data" / "LOCK")).release()  # the worker has only the ports
 
+    @pytest.mark.slow
     def test_signals_end_the_forked_children_of_a_task_so_that_a_pool_can_close(self) -> None:
         (self.directory / "pool.py").write_text(POOL.format(*free_ports(2)))
         command = [sys.executable, "pool.py"]
@@ -106,6 +109,7 @@ class WorkerProcessTests(SynchronousTestCase):
         )
         self.assertEqual(done.stdout, "[15, 1] [1, 2]\n", done.stderr)
 
+    @pytest.mark.slow
     def test_spawn_and_forkserver_workers_do_not_block_restart(self) -> None:
         self.assertEqual(self.run_until("spawn", signal.SIGKILL), -signal.SIGKILL)
         self.assertEqual(self.run_until("forkserver", signal.SIGKILL), -signal.SIGKILL)

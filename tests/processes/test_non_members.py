@@ -5,6 +5,7 @@ from __future__ import annotations
 import tracemalloc
 from typing import Any
 
+import pytest
 import treq
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import maybeDeferred
@@ -80,6 +81,7 @@ class NonMemberTests(TestCase):
         self.assertEqual((False, before), (reply.granted, self.state()))
         self.assertEqual(2, await self.node.propose(1))
 
+    @pytest.mark.slow
     async def test_large_invalid_body_is_refused_with_bounded_memory(self) -> None:
         """A body from another cluster is refused by its headers, and one from this cluster during decoding."""
         await self.start_node()

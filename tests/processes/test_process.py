@@ -46,6 +46,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual((done.returncode, done.stderr), (0, ""))
         self.assertIn("Exit codes:", done.stdout)
 
+    @pytest.mark.slow
     def test_twistd_help_lists_the_plugin(self) -> None:
         self.assertIn("zconsensus", self.node().twistd("--help").stdout)
 
@@ -55,11 +56,13 @@ class ProcessTests(SynchronousTestCase):
         self.assert_refused(node.run(), 2, "node.toml: raft.colour: unknown key")
         self.assertEqual(os.listdir(node.directory), ["node.toml"])
 
+    @pytest.mark.slow
     def test_twistd_can_select_another_reactor(self) -> None:
         """Importing the plugin must not install the default reactor."""
         done = self.node().twistd("--reactor=select", "-n", "zconsensus", "--config", "node.toml", "--check")
         self.assertEqual((done.returncode, done.stderr), (0, ""))
 
+    @pytest.mark.slow
     def test_address_in_use_exits_with_3_and_writes_nothing(self) -> None:
         for name in ("peer", "client"):
             node = self.node()
@@ -71,6 +74,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertFalse(node.data.exists())
             self.assertFalse((node.directory / "twistd.pid").exists())
 
+    @pytest.mark.slow
     def test_node_keeps_data_across_sigterm_and_restart(self) -> None:
         """The return code is -SIGTERM, because twistd lets the signal end the process after a graceful shutdown."""
         node = self.node()
@@ -82,6 +86,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(process.returncode, -signal.SIGTERM)
         self.assertEqual(os.stat(node.data).st_mode & 0o077, 0, "only the owner may read the data directory")
 
+    @pytest.mark.slow
     def test_sighup_stops_foreground_node_gracefully(self) -> None:
         """Closing the terminal sends SIGHUP, which by Twisted's default would end the process at once."""
         node = self.node()
@@ -106,6 +111,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertEqual((process.returncode, node.errors.read_text()), (-signal.SIGTERM, ""))
         self.assertRegex(node.output.read_text(), r"(?s)#info\] node 1 is recovering .*#info\] node 1 has stopped")
 
+    @pytest.mark.slow
     def test_repeated_signals_do_not_interrupt_graceful_shutdown(self) -> None:
         """An idle client connection prolongs the shutdown, so that the later signals arrive while it is in progress."""
         node = self.node()
@@ -117,6 +123,7 @@ class ProcessTests(SynchronousTestCase):
         self.assertIn("node 1 has stopped", node.output.read_text())
         self.assertNotIn("Traceback", node.output.read_text() + node.errors.read_text())
 
+    @pytest.mark.slow
     def test_node_starts_serves_and_stops_when_standard_output_is_a_full_pipe(self) -> None:
         """Logging must not block the node, even if nobody reads its output."""
         node = self.node()
@@ -135,6 +142,7 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/v1/kv/key"), (200, b"value"))
 
+    @pytest.mark.slow
     def test_node_responds_to_request_with_absolute_url_on_a_half_closed_connection(self) -> None:
         node = self.node()
         with node.running():
@@ -177,6 +185,7 @@ class ProcessTests(SynchronousTestCase):
                 self.assertEqual(path.stat().st_mode & 0o777, 0o640)
             bystander.kill()
 
+    @pytest.mark.slow
     def test_node_waiting_for_other_members_is_live_but_not_ready(self) -> None:
         """The node can be stopped while it waits, and its log stays empty."""
         node = self.node()
@@ -190,6 +199,7 @@ class ProcessTests(SynchronousTestCase):
                 self.assertEqual(json.loads(node.get("/v1/status")[1])["last"], {"term": 0, "index": 0})
             self.assertEqual(process.returncode, -signal.SIGTERM)
 
+    @pytest.mark.slow
     def test_node_warns_if_it_is_not_reachable_at_its_advertised_addresses(self) -> None:
         """A node tests its advertised addresses by connecting to them. If that fails, it warns but keeps running."""
         node = self.node()
@@ -208,6 +218,7 @@ class ProcessTests(SynchronousTestCase):
                 time.sleep(0.05)
             self.assertEqual(node.get("/ready")[0], 200)
 
+    @pytest.mark.slow
     def test_write_over_quota_gets_507_until_a_key_is_deleted(self) -> None:
         node = self.node()
         node.write(1, extra="[storage]\nquota_bytes = 1048576\n")
@@ -216,6 +227,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertIn("zconsensus_store_quota_bytes 1.048576e+06", str(node.get("/metrics")[1]))
             self.assertEqual([node.get("/v1/kv/a", "DELETE")[0], node.get("/v1/kv/c", "PUT", b"")[0]], [200, 200])
 
+    @pytest.mark.slow
     def test_locked_data_directory_exits_with_4(self) -> None:
         """A second node with the same data directory does not disturb the first (S-20)."""
         node, other = self.node(), self.node()
@@ -241,6 +253,7 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/v1/kv/a"), (200, b"kept"))
 
+    @pytest.mark.slow
     def test_data_directory_of_another_node_exits_with_4_and_changes_nothing(self) -> None:
         node = self.node()
         file = node.directory / "node.toml"
@@ -253,6 +266,7 @@ class ProcessTests(SynchronousTestCase):
         self.assert_refused(node.run(), 4, "another node", "db2", "db1")
         self.assertEqual(node.fingerprint(), before)
 
+    @pytest.mark.slow
     def test_node_missing_from_configured_members_exits_with_2(self) -> None:
         """A node cannot start if the configuration file has no address for the id in its data directory."""
         node = self.node()
@@ -262,6 +276,7 @@ class ProcessTests(SynchronousTestCase):
         file.write_text(file.read_text().replace("id = 1", "id = 2"))
         self.assert_refused(node.run(), 2, "advertise.peer", "which is node 1 according to its data directory")
 
+    @pytest.mark.slow
     def test_node_name_set_after_first_start_is_ignored_with_a_notice(self) -> None:
         """The cluster was bootstrapped without names, so the node keeps the name derived from its id."""
         node = self.node()
@@ -274,6 +289,7 @@ class ProcessTests(SynchronousTestCase):
         printed = node.run("--check").stdout
         self.assertIn('node.name = "db1" applies to the first start only, and is ignored', printed)
 
+    @pytest.mark.slow
     def test_id_in_data_directory_overrides_missing_or_wrong_configured_id(self) -> None:
         """The stored id selects the node's entry in the member list, and so its addresses."""
         node = self.node()
@@ -289,6 +305,7 @@ class ProcessTests(SynchronousTestCase):
                 [member] = json.loads(node.get("/v1/members")[1])["members"]
                 self.assertEqual(member["client_address"], f"127.0.0.1:{node.client}")
 
+    @pytest.mark.slow
     def test_corrupted_log_exits_with_5_and_changes_nothing(self) -> None:
         """The error names the file and the offset (S-02, J-98)."""
         node = self.node()
@@ -304,6 +321,7 @@ class ProcessTests(SynchronousTestCase):
         self.assert_refused(node.run(), 5, segment.name, "offset")
         self.assertEqual(node.fingerprint(), before)
 
+    @pytest.mark.slow
     def test_daemonized_start_fails_if_port_is_in_use(self) -> None:
         """The parent process of twistd exits with an error, and the log gives the reason."""
         node = self.node()
@@ -317,6 +335,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.02)
 
+    @pytest.mark.slow
     def test_daemonized_node_serves_logs_to_file_and_stops_gracefully(self) -> None:
         node = self.node()
         done = node.twistd("zconsensus", "--config", "node.toml")
@@ -367,6 +386,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(node.get("/ready")[0], 200)
         self.assertIn("stopping", node.output.read_text())
 
+    @pytest.mark.slow
     def test_messages_below_log_level_are_not_printed(self) -> None:
         node = self.node()
         node.write(1, '[log]\nlevel = "error"\n')
@@ -374,6 +394,7 @@ class ProcessTests(SynchronousTestCase):
             pass
         self.assertEqual((node.output.read_text(), node.errors.read_text()), ("", ""))
 
+    @pytest.mark.slow
     def test_failed_disk_write_exits_with_6_and_node_can_start_again(self) -> None:
         """A write that the disk refuses does not damage the data directory (S-12)."""
         node = self.node()
@@ -381,11 +402,13 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/ready")[0], 200)
 
+    @pytest.mark.slow
     def test_data_directory_that_cannot_be_created_exits_with_6(self) -> None:
         node = self.node()
         node.write(1, data_dir="/proc/none/data")
         self.assert_refused(node.run(), 6, "/proc/none/data")
 
+    @pytest.mark.slow
     def test_configured_application_serves_its_routes_and_keeps_its_state_across_a_restart(self) -> None:
         node = self.node()
         node.write(1, application="tests.kits.applications.configured:counter")
@@ -397,6 +420,7 @@ class ProcessTests(SynchronousTestCase):
         with node.running():
             self.assertEqual(node.get("/app/add", "POST", b"0"), (200, b"7"))
 
+    @pytest.mark.slow
     def test_exception_in_apply_exits_with_9_until_application_is_fixed(self) -> None:
         """The entry is committed, so every start applies it again (H-81, J-102)."""
         node = self.node()

@@ -18,6 +18,7 @@ from zlayer_consensus.tls import CertificateAuthority
 
 
 class TlsTests(ProcessesTestCase):
+    @pytest.mark.slow
     async def test_member_cannot_impersonate_another_member(self) -> None:
         """An attacker with the key of node 2 cannot request votes as node 3 (A-02)."""
         from twisted.internet import reactor

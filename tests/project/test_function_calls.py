@@ -142,6 +142,7 @@ def count(kind: str, at_once: int) -> int:
     return calls // (rounds * at_once)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != PYTHON, reason="each version of Python has other counts")
 @pytest.mark.parametrize(
     ("kind", "at_once"),

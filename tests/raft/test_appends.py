@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import permutations
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.raft.core_cluster import CoreCluster
 from tests.kits.raft.core_scripts import CONFIG
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
@@ -166,6 +168,7 @@ class AppendOrderTests(TestCase):
         self.assertEqual(terms(cluster, 1), [1] * 2 * len(order))
         self.assertEqual(cluster[1].core.commit_index, 1 + 2 * max(order))
 
+    @pytest.mark.slow
     def test_appends_in_any_order_succeed_and_give_the_same_log(self) -> None:
         """The follower receives five appends in every possible order, and a full window in reverse order."""
         for order in (*permutations(range(5)), tuple(reversed(range(8)))):

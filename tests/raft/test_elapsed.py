@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.errors import InvalidMessage
@@ -82,6 +84,7 @@ class ClusterTimeAdvanceTests(TestCase):
             cluster.settle()
             self.assertLessEqual(record(leader) - before, cluster.config.election_timeout_max)
 
+    @pytest.mark.slow
     def test_cluster_time_stops_while_nothing_can_be_committed(self) -> None:
         """Heartbeats need no disk. A session that cannot write because the disks hang must not expire."""
         for size in (1, 3):
@@ -94,6 +97,7 @@ class ClusterTimeAdvanceTests(TestCase):
             cluster.advance(5.0)
             self.assert_time_advances(cluster, cluster.leader())
 
+    @pytest.mark.slow
     def test_cluster_time_stops_while_full_disks_block_writes(self) -> None:
         cluster, _ = elected_cluster()
         for node in cluster.nodes.values():
@@ -124,6 +128,7 @@ class ClusterTimeInLogTests(TestCase):
         commands = [entry for entry in cluster[2].machine if entry.kind == EntryKind.COMMAND]
         self.assertEqual([1_000_000, CENTURIES_MS, 5], [entry.time_ms for entry in commands])
 
+    @pytest.mark.slow
     def test_new_leader_does_not_add_idle_time_missing_from_the_log(self) -> None:
         """Adding the idle time would expire the restarted leader's leases as soon as another member leads."""
         cluster, leader = elected_cluster()
@@ -137,6 +142,7 @@ class ClusterTimeInLogTests(TestCase):
         self.assertLessEqual(record(cluster[2]) - granted, cluster.now - at + 0.001)
         self.assertEqual(2, cluster.leader().id)
 
+    @pytest.mark.slow
     def test_cluster_time_continues_from_stored_value_after_all_nodes_restart(self) -> None:
         cluster, leader = elected_cluster()
         cluster.advance(100.0)

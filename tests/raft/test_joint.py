@@ -117,6 +117,7 @@ class InterruptedChangeTests(TestCase):
         cluster.advance(10.0)
         self.assertEqual(cluster.leader().core.committed_membership.voters, {1, 4, 5})
 
+    @pytest.mark.slow
     def test_joint_configuration_is_left_only_after_it_is_committed(self) -> None:
         """A leader that starts with an uncommitted joint configuration commits it before it leaves it (J-67)."""
         cluster, leader = elected_cluster(3, 4)

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from itertools import combinations
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.raft.core_cluster import CoreCluster, Envelope
 from tests.kits.raft.core_scripts import elected_cluster, voters
 from zlayer_consensus.raft import AppendReply, Role
@@ -48,6 +50,7 @@ class JointQuorumTests(TestCase):
     ) -> None:
         self.assertEqual([group for group in GROUPS if decides(group)], [group for group in GROUPS if expected(group)])
 
+    @pytest.mark.slow
     def test_joint_configuration_commits_only_with_both_majorities(self) -> None:
         def commits(group: frozenset[int]) -> bool:
             cluster, leader = elected_cluster(3, 4, 5)
@@ -71,6 +74,7 @@ class JointQuorumTests(TestCase):
 
         self.check(raises_its_term)
 
+    @pytest.mark.slow
     def test_joint_configuration_elects_only_with_both_majorities(self) -> None:
         def is_elected(group: frozenset[int]) -> bool:
             cluster = joint(enable_prevote=False)
@@ -93,6 +97,7 @@ class JointQuorumTests(TestCase):
 
         self.check(gives_up, lambda group: not with_node_1(OTHERS - group))
 
+    @pytest.mark.slow
     def test_leader_read_in_joint_configuration_needs_both_majorities(self) -> None:
         def reads(group: frozenset[int]) -> bool:
             cluster = joint()
@@ -103,6 +108,7 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
+    @pytest.mark.slow
     def test_follower_read_in_joint_configuration_needs_both_majorities(self) -> None:
         """The request confirms the leader, but the leader and one follower are a majority of only one half."""
 
@@ -116,6 +122,7 @@ class JointQuorumTests(TestCase):
 
         self.check(reads)
 
+    @pytest.mark.slow
     def test_leader_of_joint_configuration_steps_down_without_both_majorities(self) -> None:
         def keeps_leading(group: frozenset[int]) -> bool:
             cluster = joint()
@@ -125,6 +132,7 @@ class JointQuorumTests(TestCase):
 
         self.check(keeps_leading)
 
+    @pytest.mark.slow
     def test_cluster_time_in_joint_configuration_advances_only_with_both_majorities(self) -> None:
         """The leader gets no tick, so the time must stop even though no quorum check deposes the leader."""
 
@@ -142,6 +150,7 @@ class JointQuorumTests(TestCase):
 
         self.check(advances)
 
+    @pytest.mark.slow
     def test_proposal_in_joint_configuration_is_accepted_only_if_both_majorities_have_disk_space(self) -> None:
         def accepts_proposals(group: frozenset[int]) -> bool:
             cluster = joint()
@@ -152,6 +161,7 @@ class JointQuorumTests(TestCase):
 
         self.check(accepts_proposals)
 
+    @pytest.mark.slow
     def test_leader_without_progress_steps_down_only_if_others_have_both_majorities(self) -> None:
         """Stepping down helps only if the other nodes can elect a successor without the leader."""
 
@@ -164,6 +174,7 @@ class JointQuorumTests(TestCase):
 
         self.check(steps_down, without_node_1)
 
+    @pytest.mark.slow
     def test_leader_with_stalled_disk_steps_down_only_if_others_have_both_majorities(self) -> None:
         def steps_down(group: frozenset[int]) -> bool:
             cluster, leader = elected_cluster(3, 4, 5)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.raft.core_cluster import CoreCluster, Node, member
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, add_learners, elected_cluster, voters
 from zlayer_consensus.errors import MembershipRefused, NotLeader, OutcomeUnknown, TransferInProgress
@@ -313,6 +315,7 @@ class RemovalTests(TestCase):
         cluster.leader().write(b"after", seconds=0.5)
         self.assertEqual(cluster.leader().commands, [b"meanwhile", b"after"])
 
+    @pytest.mark.slow
     def test_leader_that_removes_itself_under_load_has_a_successor_at_once(self) -> None:
         """Entries after the new configuration could give another voter a longer log than the transfer target (H-42)."""
         for seed in range(20):

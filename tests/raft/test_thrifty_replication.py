@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Any
 from unittest import TestCase
 
+import pytest
+
 from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_scripts import elected_cluster
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, Role
@@ -100,6 +102,7 @@ class DeferredAppendTests(TestCase):
         cluster.advance(FALLBACK_DELAY)
         self.assertEqual((cluster[3].commands, cluster[3].disk.snapshot), (leader.commands, None))
 
+    @pytest.mark.slow
     def test_leader_defers_fewer_entries_the_larger_they_are(self) -> None:
         """The entries that are deferred for a peer are limited both in number and in total size."""
         for size, lag in ((1, SPARED_ENTRIES - 1), (20_000, SPARED_BYTES // 20_000), (100_000, 0)):
@@ -203,6 +206,7 @@ class ReadConfirmationTests(TestCase):
 
         over_slow_links(cluster, start)
 
+    @pytest.mark.slow
     def test_peer_that_confirms_no_reads_still_gets_regular_heartbeats(self) -> None:
         """Node 3 is not needed for the reads, but would campaign if it got no heartbeats."""
         cluster, leader = elected_cluster(3)

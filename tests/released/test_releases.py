@@ -109,6 +109,7 @@ class LastReleaseTests(RestoringTestCase):
     def recording(self, path: str) -> Any:
         return json.loads((self.release / path).read_text())
 
+    @pytest.mark.slow
     def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
         for name, case in CASES.items():
             directory = self.unpack(name)
@@ -123,12 +124,14 @@ class LastReleaseTests(RestoringTestCase):
         shown = self.run_log("replay", self.unpack("kv"), "--application", "kv", "--from", 1).stdout
         self.assertEqual(len(shown.splitlines()), len(CASES["kv"].in_snapshot + CASES["kv"].in_log))
 
+    @pytest.mark.slow
     def test_backup_of_the_release_is_restored_with_its_contents(self) -> None:
         for name, case in CASES.items():
             self.restore(name, self.release / name / "state.backup")
             with served(case.application, self.root / "new" / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
 
+    @pytest.mark.slow
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
         """The recorded commands belong to a session, so they are sent to a node with the release's data directory."""
         for name, case in CASES.items():
@@ -168,6 +171,7 @@ class LastReleaseTests(RestoringTestCase):
         status = msgspec.json.decode(zlib.decompress(b64decode(call["reply"]["fields"]["status"])), type=Status)
         self.assertEqual((status.node_id, status.application), (call["envelope"]["target_id"], "kv"))
 
+    @pytest.mark.slow
     def test_node_accepts_the_upgrade_and_identify_requests_recorded_from_the_release(self) -> None:
         recording = self.recording("members.json")
         identify = next(call for call in recording["calls"] if (call["rpc"], call["transport"]) == ("identify", "http"))
@@ -178,6 +182,7 @@ class LastReleaseTests(RestoringTestCase):
             status, body = _send(peer, b"".join(b64decode(identify["request"][part]) for part in ("head", "body")))
             self.assertEqual((status, decode_reply("identify", body, 1).message.node_id), (200, 1))
 
+    @pytest.mark.slow
     def test_requests_of_a_client_of_the_store_get_responses_with_the_recorded_statuses_and_fields(self) -> None:
         """A client ignores new fields, except in an error, whose attributes it passes to the error's class."""
         with served(CASES["kv"].application, self.unpack("kv")) as address:
@@ -189,6 +194,7 @@ class LastReleaseTests(RestoringTestCase):
                 wrong = expected - found | {each for each in found - expected if ".attributes." in each}
                 self.assertEqual((status, wrong), (call["status"], set()), call["name"])
 
+    @pytest.mark.slow
     def test_class_keeps_its_timers(self) -> None:
         kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
         for name, kind in kinds.items():
@@ -209,6 +215,7 @@ class LastReleaseTests(RestoringTestCase):
         found = self.run_log("dump", self.unpack("class"), "--payload", "decoded")
         self.assertIn("add(count=3, item='nut') -> 5", found.stdout)
 
+    @pytest.mark.slow
     def test_class_keeps_its_migration_its_index_and_its_tasks(self) -> None:
         with served(Application(LaterShelves), self.unpack("deploy")) as address:
             with blocking.ApplicationClient(LaterShelves, [address], discover=False, timeout=_TIMEOUT) as client:

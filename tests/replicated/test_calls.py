@@ -237,6 +237,7 @@ def test_timer_of_an_equal_call_is_replaced_or_cancelled(app: Running) -> None:
     assert (app.rung(2), app.rung(9)) == (["c"], ["c", "a"])
 
 
+@pytest.mark.slow
 def test_timer_that_an_earlier_one_has_cancelled_does_not_run_and_one_that_it_has_set_again_runs_last(
     app: Running,
 ) -> None:

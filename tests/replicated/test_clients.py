@@ -93,6 +93,7 @@ def post(address: str, path: str, body: object = "", **headers: str) -> tuple[in
         return response.status, json.load(response)
 
 
+@pytest.mark.slow
 def test_method_with_an_underscore_is_refused_by_the_client_and_by_the_node(address: str) -> None:
     forged: Any = zc.Application(dict, name="Shop", types=zc.declare_raft_types(client_commands=Any))
     cases: list[Any] = [(Shop, Shop._reset(), "that clients may send"), (forged, {"_reset": {}}, "expected pay, got")]

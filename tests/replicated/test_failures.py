@@ -187,6 +187,7 @@ class FieldsTests(ClassTestCase):
         for node in self.cluster.nodes.values():
             self.assertEqual(self.query(Methods.all(), node), [*texts, "last"])
 
+    @pytest.mark.slow
     def test_any_exception_fails_one_command_and_rolls_back_its_writes_and_timers(self) -> None:
         for name in BUGS:
             for node in self.cluster.nodes.values():
@@ -256,6 +257,7 @@ class FieldsTests(ClassTestCase):
         self.assertIn("in add\n", line)
         self.assertNotIn("/zlayer_consensus/", line)
 
+    @pytest.mark.slow
     def test_failing_timer_stays_with_growing_pauses_and_runs_once_after_its_fix(self) -> None:
         BROKEN.add("a")
         self.propose(Methods.later(["a", "b"]))

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 from unittest.mock import patch
 
 import cbor2
+import pytest
 from pydantic import AfterValidator, BaseModel
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
@@ -302,6 +303,7 @@ class FloodTests(ClassTestCase):
         self.assertGreater(names[100:].count("ok"), least)
         return Counter(names)
 
+    @pytest.mark.slow
     def test_half_of_the_commands_succeed_and_the_others_are_refused_and_reported(self) -> None:
         succeeded = self.flood("buy")["ok"]
         self.assertEqual(self.cluster.result(self.node.read_state(lambda till: till.count)), succeeded)
@@ -312,6 +314,7 @@ class FloodTests(ClassTestCase):
         [costs] = parts(self.node).large_calls._first._samples.values()
         self.assertLess(max(costs), 1)  # the time of a later step is counted once
 
+    @pytest.mark.slow
     def test_calls_go_on_if_the_bytes_that_wait_reach_their_limit(self) -> None:
         self.patch(_large_calls, "_MAX_BYTES", 16_000)
         self.flood("buy", "x" * 1000)

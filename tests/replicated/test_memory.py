@@ -110,6 +110,7 @@ def test_refusal_that_repeats_a_large_text_loses_its_details() -> None:
     assert (raised.value.message, raised.value.details) == ("why", {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("result", ["[chr(1) * 10**6] * 20", "chr(1) * 20 * 10**6", "{(chr(1) * 20 * 10**6,): 0}"])
 def test_result_that_is_too_large_in_json_is_refused_before_that_is_made(result: str) -> None:
     application, call = zc.Application(Fields), json.dumps({"ask": {"script": f"r = {result}"}}).encode()
@@ -151,6 +152,7 @@ def test_refusal_that_holds_a_large_list_does_not_make_a_text_of_it(refusal: str
         cluster.propose(Methods.do(f"raise {refusal}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Fields, Tables])
 def test_refusal_with_a_huge_message_fails_the_call_and_does_not_stop_the_leader(kind: Any) -> None:
     with Cluster(kind, 1) as cluster:
@@ -159,6 +161,7 @@ def test_refusal_with_a_huge_message_fails_the_call_and_does_not_stop_the_leader
         assert cluster.propose(Methods.do("r = 1")) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Fields, Tables])
 @pytest.mark.parametrize(
     "script",
@@ -185,6 +188,7 @@ def test_set_with_large_tuples_can_be_assigned_with_a_small_change() -> None:
     assert member.changes() == ["pairs.add((0, ''))"]
 
 
+@pytest.mark.slow
 def test_large_field_can_be_assigned_with_a_small_change_and_overwriting_it_fails_early() -> None:
     member = Member(Fields)
     for first in range(0, 60, 6):

@@ -74,6 +74,7 @@ class ScheduleTests(ClassTestCase):
     def seconds(self, after: float) -> list[int]:
         return [round(each - self.began) for each in self.ticks(after)]
 
+    @pytest.mark.slow
     def test_runs_keep_their_interval_through_restarts_and_a_deploy(self) -> None:
         self.begin(every=timedelta(seconds=20))
         self.cluster.run(5)
@@ -85,12 +86,14 @@ class ScheduleTests(ClassTestCase):
             [round(each - self.began) for each in self.query(self.kind.all(), self.cluster.nodes[2])], [20, 40, 70]
         )
 
+    @pytest.mark.slow
     def test_runs_that_an_outage_has_prevented_are_made_up_once(self) -> None:
         self.begin(every=20)
         self.cluster.wall_error += 1000
         self.assertEqual(len(self.ticks(19)), 1)
         self.assertEqual(len(self.ticks(3)), 2)
 
+    @pytest.mark.slow
     def test_release_without_the_schedule_does_not_run_it_and_one_that_brings_it_back_counts_from_then(self) -> None:
         self.begin(every=20)
         without = ticking()
@@ -102,6 +105,7 @@ class ScheduleTests(ClassTestCase):
         self.began = self.now()
         self.assertEqual(self.seconds(25), [20])
 
+    @pytest.mark.slow
     def test_run_is_not_repeated_by_a_clock_that_is_behind_and_a_last_run_in_the_future_is_reported(self) -> None:
         self.begin(datetime(2027, 1, 1, 1, 59, 45, tzinfo=UTC), cron="0 2 * * *")
         self.assertEqual(len(self.ticks(20)), 1)
@@ -113,6 +117,7 @@ class ScheduleTests(ClassTestCase):
             "in the future, at 2027-01-01 02:00:00", problems_of(self.cluster.leader(), "schedule_ahead")["_tick"]
         )
 
+    @pytest.mark.slow
     def test_time_that_is_repeated_or_skipped_when_clocks_change_runs_once(self) -> None:
         for day in (datetime(2027, 3, 28, tzinfo=BERLIN), datetime(2027, 10, 31, tzinfo=BERLIN)):
             self.begin(day, cron="30 2 * * *", timezone="Europe/Berlin")
@@ -124,6 +129,7 @@ class ScheduleTests(ClassTestCase):
                 [datetime.fromtimestamp(each, BERLIN).hour for each in ticks], [3 if day.month == 3 else 2]
             )
 
+    @pytest.mark.slow
     def test_failing_run_is_tried_again_until_the_next_is_due_and_is_reported(self) -> None:
         self.begin(every=20)
         FAILED.append(self.began)
@@ -133,6 +139,7 @@ class ScheduleTests(ClassTestCase):
         FAILED.clear()
         self.assertEqual((self.seconds(18), problems_of(self.cluster.leader(), "schedule_fails")), ([47, 60], {}))
 
+    @pytest.mark.slow
     def test_timer_at_a_moment_follows_the_wall_clock_and_an_idle_cluster_writes_nothing_for_it(self) -> None:
         self.begin(cron="0 0 1 1 *")
         moment = datetime.fromtimestamp(self.now() + 3600, timezone(timedelta(hours=2)))
@@ -154,6 +161,7 @@ class ScheduleTests(ClassTestCase):
         error = self.cluster.error(self.cluster.leader().propose(self.kind.tick_at(datetime(2030, 1, 1))))
         self.assertIn("TypeError: at must have a time zone", str(error))
 
+    @pytest.mark.slow
     def test_edited_cron_expression_makes_up_for_no_run(self) -> None:
         self.begin(datetime(2027, 1, 1, 1, 59, 45, tzinfo=UTC), cron="0 2 1 * *")
         self.assertEqual(len(self.ticks(20)), 1)
@@ -214,6 +222,7 @@ class Refunds(zc.Replicated):
         return self.timers.cancel(Refunds._refund(10.0, other))
 
 
+@pytest.mark.slow
 def test_timer_is_cancelled_by_exactly_the_calls_that_are_equal_in_python() -> None:
     plus_two = timezone(timedelta(hours=2))
     values: list[Any] = [

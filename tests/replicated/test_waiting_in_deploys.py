@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from itertools import cycle
 from typing import Any
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, DeployTestCase, Fields, release
 from tests.kits.simulated_nodes.live_queries import Follower
@@ -61,6 +63,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
             self.propose(Account.deposit(each))
             self.cluster.run(pause)
 
+    @pytest.mark.slow
     def test_pinned_client_gets_the_results_of_its_member_after_an_additive_change(self) -> None:
         follower = self.watch(client := self.client(3))
         self.deploy(2, Doubled)
@@ -70,6 +73,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.assertEqual(self.cluster.result(self.client(3).wait_until(Account.balance(), timeout=1)), 13)
         self.assertEqual([each for each in self.lines if "keeps failing" in each], [])
 
+    @pytest.mark.slow
     def test_pinned_thread_gets_them_too(self) -> None:
         self.deploy(2, Doubled)
         client = self.client(3)
@@ -78,6 +82,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.deposit(1, 1)
         self.assertEqual(follower.results, [10, 11, 12])
 
+    @pytest.mark.slow
     def test_pinned_client_gets_forwarded_results_after_a_migration(self) -> None:
         follower = self.watch(self.client(3))
         self.deploy(2, "cents")
@@ -85,12 +90,14 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.deposit(1, 1)
         self.assertEqual(follower.results, [10, 11, 12])
 
+    @pytest.mark.slow
     def test_pinned_client_gets_forwarded_results_from_a_member_whose_release_has_failed(self) -> None:
         self.deploy_a_bug(2)
         follower = self.watch(self.client(2))
         self.deposit(1)
         self.assertEqual(follower.results, [10, 11])
 
+    @pytest.mark.slow
     def test_query_that_the_pinned_member_does_not_know_waits_and_holds_up_no_other(self) -> None:
         self.deploy(2, Doubled)
         client = self.client(3)
@@ -99,6 +106,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.assertEqual(follower.results, [10, 11, 12, 13])
         self.assertIsInstance(self.cluster.error(unknown, DeadlineExceeded).__cause__, zc.NotLeader)
 
+    @pytest.mark.slow
     def test_client_that_can_reach_the_leading_release_moves_there_in_each_deploy(self) -> None:
         followers = [self.watch(self.client(3, 1, 2)), self.watch(self.client(3, discover=True))]
         self.deploy(2, Doubled)
@@ -108,6 +116,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.cluster.run(1)
         self.assertEqual([each.results for each in followers], [[10, 20, 22, 11]] * 2)
 
+    @pytest.mark.slow
     def test_client_stays_while_the_leading_release_is_out_of_its_reach_and_then_moves(self) -> None:
         self.deploy(2, Doubled)
         self.frozen = {1, 2}
@@ -118,6 +127,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.cluster.run(11, step=0.05)
         self.assertEqual(follower.results, [10, 11, 22])
 
+    @pytest.mark.slow
     def test_client_stays_for_half_a_minute_at_most_and_briefly_again_in_the_next_deploy(self) -> None:
         self.deploy(2, Doubled)
         self.frozen = {2}
@@ -137,6 +147,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
             self.deposit(1)
         self.assertEqual(follower.results, [20, 22, 24])
 
+    @pytest.mark.slow
     def test_member_that_is_cut_off_and_believes_that_its_release_leads_keeps_no_client_from_that(self) -> None:
         self.cluster.isolate(self.nodes[1])
         self.deploy(2, Doubled)
@@ -147,6 +158,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
     def balance(self, members: Iterator[int]) -> None:
         self.patch(Caller, "call", lambda caller, _, *rest: CALL(caller, f"http://client{next(members)}:8000", *rest))
 
+    @pytest.mark.slow
     def test_client_behind_a_balancer_gets_only_the_results_of_the_leading_release(self) -> None:
         self.deploy(2, Doubled)
         self.balance(cycle([1, 3, 2]))
@@ -154,6 +166,7 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.deposit(1, 1, pause=6)
         self.assertEqual(follower.results, [20, 22, 24])
 
+    @pytest.mark.slow
     def test_results_of_two_releases_do_not_alternate_when_a_balancer_gets_the_leading_one_back(self) -> None:
         self.deploy(2, Doubled)
         self.balance(cycle([1, 3]))

@@ -100,6 +100,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance_until(lambda: thread.calls)
         return follower, thread
 
+    @pytest.mark.slow
     def test_member_sees_effects_of_timers_and_of_commands_proposed_at_other_members(self) -> None:
         cluster = self.start(release())
         cluster.at(1).propose(Jobs.add("a"))
@@ -130,6 +131,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual(self.assertRaises(zc.DomainError, cluster.wait, refused).reason, "constraint")
         self.assertEqual((cluster.wait(first), cluster.wait(last), cluster.read_state(names)), (None, None, ["a", "b"]))
 
+    @pytest.mark.slow
     def test_migration_reaches_members_that_still_have_the_old_release(self) -> None:
         cluster, new = self.start(release()), release(due=DUE)
         cluster.propose(Jobs.add("a"))
@@ -138,6 +140,7 @@ class ClusterTests(SynchronousTestCase):
         for node_id in (1, 2, 3):
             self.assertEqual(cluster.at(node_id).query(Jobs.select("SELECT name, due FROM jobs")), [("a", 7)])
 
+    @pytest.mark.slow
     def test_shutdown_gives_up_its_snapshot_if_applying_changes_takes_too_long(self) -> None:
         cluster = self.start(release())
         follower, thread = self.hold_changes(cluster)
@@ -148,6 +151,7 @@ class ClusterTests(SynchronousTestCase):
         thread.release()
         cluster.wait(stopped)
 
+    @pytest.mark.slow
     def test_snapshots_and_linearizable_reads_wait_until_changes_are_applied(self) -> None:
         cluster = self.start(release())
         follower, thread = self.hold_changes(cluster)
@@ -177,6 +181,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.at(follower).propose(Jobs.add("c"))
         self.assertEqual(cluster.at(follower).read_state(names), ["a", "b", "c"])
 
+    @pytest.mark.slow
     def test_subscribers_get_snapshot_restored_after_a_migration(self) -> None:
         """A migration can change any row without a command, so subscribers have to read the state again."""
         cluster = self.start(release())
@@ -188,6 +193,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.advance(5)
         self.assertEqual([type(change) for change in changes], [zc.SnapshotRestored])
 
+    @pytest.mark.slow
     def test_member_at_which_a_statement_differs_applies_nothing_more_and_keeps_running(self) -> None:
         cluster = self.start(release())
         cluster.propose(Jobs.add("a"))
@@ -202,6 +208,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertEqual((node.metrics().stopped, machine_of(node).read(names)), (False, ["a", "b"]))
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     def test_entry_that_cannot_be_applied_is_named_and_those_before_it_in_its_batch_are_applied(self) -> None:
         cluster = self.start(release())
         cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
@@ -229,6 +236,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertRegex(str(self.successResultOf(node.when_stopped())), f"entry {index} .*restore --before {index}")
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     def test_command_that_repairs_a_foreign_key_which_sqlite_has_broken_stops_nobody(self) -> None:
         """SQLite's count of violations becomes negative, which only a commit would notice."""
         cluster = self.start(release(bosses=BOSSES))
@@ -252,6 +260,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertIn("timers_fail", problems(cluster.node()))
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     def test_command_whose_pages_are_still_in_memory_is_refused_if_the_disk_lacks_space_for_them(self) -> None:
         cluster = self.start(release())
         self.patch(shutil, "disk_usage", lambda path: SimpleNamespace(free=12 << 20))
@@ -260,6 +269,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.propose(Jobs.run(insert.format(1 << 20)))
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     def test_damaged_member_saves_no_snapshot_and_hands_over_and_a_restart_repairs_it(self) -> None:
         cluster = self.start(release())
         cluster.propose(Jobs.add("needle"))
@@ -277,6 +287,7 @@ class ClusterTests(SynchronousTestCase):
         cluster.wait(cluster.node(leader).snapshot())
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     def test_cluster_whose_index_sqlite_has_damaged_goes_on_and_is_repaired_as_the_alarm_says(self) -> None:
         cluster = self.start(release(bosses=BOSSES, index="CREATE INDEX bosses ON p (boss)"))
         for sql in (REPLACE_BOSS, "INSERT INTO p VALUES (3, 'c', 1), (1, 'd', NULL)"):
@@ -309,6 +320,7 @@ class ClusterTests(SynchronousTestCase):
         self.assertRaisesRegex(zc.CallFailed, "too big", cluster.query, Jobs.select("SELECT zeroblob(200000000)"))
         self.flushLoggedErrors(sqlite3.DataError, zc.ConversionError)
 
+    @pytest.mark.slow
     def test_members_with_different_rows_raise_digest_alarm(self) -> None:
         cluster = self.start(release())
         cluster._replicas.is_enabled = False  # it would notice the difference before the nodes do
@@ -363,6 +375,7 @@ class ThreadTests(TestCase):
         while not condition():
             await deferLater(self.reactor, 0.01)
 
+    @pytest.mark.slow
     async def test_commands_and_snapshots_proceed_during_a_query_and_survive_a_restart(self) -> None:
         directory, resume, started = self.mktemp(), threading.Event(), threading.Event()
         self.addCleanup(resume.set)
@@ -433,6 +446,7 @@ class ThreadTests(TestCase):
         self.assertRegex(status.release.unfit, "migration fill.*space")
         self.flushLoggedErrors()
 
+    @pytest.mark.slow
     async def test_timeout_frees_the_thread_of_a_query_with_few_but_slow_instructions(self) -> None:
         """Counting instructions would not do: each ``LIKE`` here takes many milliseconds."""
         sql = f"{ENDLESS} WHERE hex(zeroblob(5000 + i)) LIKE '%' || hex(zeroblob(1000)) || '1'"
@@ -442,6 +456,7 @@ class ThreadTests(TestCase):
         await self.wait_until(lambda: not machine_of(node)._jobs._running)
         self.assertEqual(await node.query(Jobs.select("SELECT 1"), timeout=60), [(1,)])
 
+    @pytest.mark.slow
     async def test_timeout_and_shutdown_interrupt_a_query(self) -> None:
         events: list[str] = []
 

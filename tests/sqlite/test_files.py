@@ -121,6 +121,7 @@ class RestoreTests(FileTestCase):
             sql = "SELECT group_concat(mail), (SELECT max(length(item)) FROM orders), * FROM pragma_journal_mode, users"
             self.assertEqual(connection.execute(sql).fetchone()[:3], ("ann,eve", 20_000_000, "delete"))
 
+    @pytest.mark.slow
     def test_ordinary_file_has_run_all_migrations_and_an_exported_one_those_that_it_records(self) -> None:
         first, second = (f"INSERT INTO users (mail) VALUES ('{mail}')" for mail in ("first", "second"))
         self.write(SCHEMA + ROWS)
@@ -134,6 +135,7 @@ class RestoreTests(FileTestCase):
         results, _ = self.change_and_export("SELECT mail, age FROM users ORDER BY id")
         self.assertEqual(results, ["[('ann', None), ('second', None)]"])
 
+    @pytest.mark.slow
     def test_indexes_of_the_file_are_rebuilt(self) -> None:
         with closing(other_library(str(self.file), str.lower)) as other:
             other.execute(f"{SCHEMA} INSERT INTO users VALUES (1, 'Émile')")
@@ -152,6 +154,7 @@ class RestoreTests(FileTestCase):
         with self.assertRaisesRegex(zc.ConfigError, "index by_mail"):
             check_application(application, config, b"")
 
+    @pytest.mark.slow
     def test_file_that_commands_could_not_have_made_is_refused(self) -> None:
         for script, reason in (
             (f"{SCHEMA} DROP INDEX by_item; CREATE VIEW v AS SELECT 1", "it lacks index by_item, it also has view v"),

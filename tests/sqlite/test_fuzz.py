@@ -194,6 +194,7 @@ class FuzzTests(SynchronousTestCase):
         self.assertEqual({each for each in +outcomes if each in expected or not is_wild}, expected, seed)
         self.assertGreater(outcomes["NoneType"], index // 10)
 
+    @pytest.mark.slow
     def test_leader_follower_and_a_plain_database_have_the_same_results_and_rows(self) -> None:
         for seed in (1, 2):
             self.fuzz(seed, 150)

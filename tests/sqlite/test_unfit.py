@@ -39,6 +39,7 @@ def test_service_keeps_running_and_does_not_start_main() -> None:
         assert (status.role, bool(status.stopped), started) == ("leader", False, [])
 
 
+@pytest.mark.slow
 def test_start_of_an_embedded_node_raises_and_releases_its_directory(tmp_path: Path) -> None:
     members = {1: f"127.0.0.1:{free_ports(1)[0]}"}
     for _ in range(2):
@@ -54,18 +55,21 @@ class ReportTests(HostTestCase):
         self.serve(1, zc.Application(Broken), zc.ConsensusConfig())
         self.cluster.advance(5)
 
+    @pytest.mark.slow
     def test_statement_and_error_are_shown_only_to_a_client_that_may_read(self) -> None:
         for path in ("/v1/status", "/v1/cluster"):
             self.assertRegex(self.send("GET", path)[1], b"secret.*no such table")
             self.assertNotRegex(self.send("GET", path, "monitor")[1], b"secret|no such table")
         self.assertIn("unfit", [each["kind"] for each in self.json("GET", "/v1/status", "monitor")["problems"]])
 
+    @pytest.mark.slow
     def test_events_do_not_have_the_statement(self) -> None:
         _, events = self.successResultOf(self.host.node.serving.ask_status(self.host.node.node_id, 0))
         texts = " ".join(each.text for each in events)
         self.assertRegex(texts, "migration at node . has failed.* runs no methods")
         self.assertNotIn("secret", texts)
 
+    @pytest.mark.slow
     def test_metrics_name_the_migration_that_has_failed(self) -> None:
         metrics = self.send("GET", "/metrics", "monitor")[1]
         self.assertIn(b'\nzconsensus_migration{name="first",state="failed"} 1.0\n', metrics)

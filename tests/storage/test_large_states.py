@@ -227,6 +227,7 @@ class LargeSnapshotTests(SynchronousTestCase):
         many[-1].by_name.clear()
         self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
 
+    @pytest.mark.slow
     def test_snapshot_error_names_an_attribute_that_is_not_a_dataclass_field(self) -> None:
         for count in (1, MANY):
             team: Any = Team(dict(enumerate(jobs(count))))

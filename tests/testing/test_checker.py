@@ -135,6 +135,7 @@ class UpgradeTests(SynchronousTestCase):
         self.assertGreater(outcome.counts["failed: command_too_new"], 0)
         self.assertGreater(outcome.counts["ok new put"], 0)
 
+    @pytest.mark.slow
     def test_accepting_new_commands_before_all_nodes_are_upgraded_is_detected(self) -> None:
         self.patch(VersionedDeclaration, "check_command", lambda *_: None)
         outcome = self.run_with(seed=4)

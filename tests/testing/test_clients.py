@@ -24,6 +24,7 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_calls_of_tasks_overlap(cluster: Cluster) -> None:
     async def main() -> None:
         async with cluster.aio_client() as client:

@@ -57,6 +57,7 @@ class ClusterTestCase(SynchronousTestCase):
 class ClientTests(ClusterTestCase):
     """Tests for creating a ``Cluster``, sending it commands and reads, and waiting for results."""
 
+    @pytest.mark.slow
     def test_every_node_serves_commands_and_reads(self) -> None:
         for size in (1, 3, 5):
             cluster = self.cluster(COUNTER, size)
@@ -81,6 +82,7 @@ class ClientTests(ClusterTestCase):
 
         self.assertEqual(cluster.wait(twice(cluster.node(2))), [1, 2])
 
+    @pytest.mark.slow
     def test_waiting_for_something_that_never_happens_times_out(self) -> None:
         cluster = self.cluster()
         self.assertRaises(TimeoutError, cluster.wait, Deferred(), 1)
@@ -90,6 +92,7 @@ class ClientTests(ClusterTestCase):
         error = self.assertRaises(DeadlineExceeded, cluster.wait_for_leader)
         self.assertEqual(error.operation, "waiting for a leader of the running nodes [2] | [3]")
 
+    @pytest.mark.slow
     def test_same_seed_gives_the_same_cluster_run(self) -> None:
         def run(seed: int) -> tuple[int, float]:
             cluster = self.cluster(seed=seed)
@@ -125,6 +128,7 @@ class SimulatedTimeTests(ClusterTestCase):
         cluster.advance(0.2)
         self.assertEqual(cluster.read_state(list), [])
 
+    @pytest.mark.slow
     def test_skipped_time_fires_timers_and_survives_a_leader_crash(self) -> None:
         year = 365 * 86_400
         cluster = self.cluster(ALARMS)
@@ -235,6 +239,7 @@ class BackgroundWorkTests(ClusterTestCase):
         cluster.close()
         self.assertEqual(running, set())
 
+    @pytest.mark.slow
     def test_advance_fires_timers_of_background_work_on_a_clock_passed_to_the_cluster(self) -> None:
         clock = Clock()
 

@@ -83,6 +83,7 @@ class ApplyFunctionTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "determinism")
         self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
 
+    @pytest.mark.slow
     def test_state_that_is_only_briefly_unsavable_is_detected(self) -> None:
         """
         A state that contains the same list twice cannot be saved. The simulator must report that, even though a later

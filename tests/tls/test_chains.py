@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ed25519, rsa, x25519
 from cryptography.x509.oid import ExtendedKeyUsageOID
@@ -32,6 +33,7 @@ class ChainTestCase(SynchronousTestCase):
 
 
 class ValidationTests(ChainTestCase):
+    @pytest.mark.slow
     def test_certificates_that_would_fail_a_handshake_are_refused(self) -> None:
         """Such a certificate is an error at startup. On reload, the previous files stay in use."""
         unknown = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\x05\x00")

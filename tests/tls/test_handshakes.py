@@ -385,6 +385,7 @@ class ListenerLimitTests(SynchronousTestCase):
         other.send(b"health check")
         self.assertEqual(received, [b"health check"])
 
+    @pytest.mark.slow
     def test_established_connections_are_served_before_handshakes(self) -> None:
         received: list[bytes] = []
         [member] = self.established(1, received)
@@ -409,6 +410,7 @@ class ListenerLimitTests(SynchronousTestCase):
             caller.connection.dataReceived(caller.hello)
         return callers
 
+    @pytest.mark.slow
     def test_many_handshakes_are_spread_over_reactor_turns(self) -> None:
         callers = self.start_many_handshakes()
         for turns in range(1, 35):

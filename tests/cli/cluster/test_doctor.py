@@ -92,10 +92,12 @@ class ClusterTests(NodeTestCase):
         [found] = self.findings(responses)
         self.assertTrue(found.startswith(finding), found)
 
+    @pytest.mark.slow
     def test_healthy_cluster_has_no_findings(self) -> None:
         self.cluster.run(5)
         self.assertEqual(self.findings(self.responses()), [])
 
+    @pytest.mark.slow
     def test_cluster_without_backups_is_reported_only_if_all_members_say_so(self) -> None:
         responses = self.responses()
         [found] = examine_setup([*responses.values()])
@@ -104,6 +106,7 @@ class ClusterTests(NodeTestCase):
         for each in responses, self.responses(silent=(2,)):
             self.assertEqual([*examine_setup([*each.values()])], [])
 
+    @pytest.mark.slow
     def test_voters_with_different_releases_are_reported(self) -> None:
         responses = self.responses()
         for node_id in self.ids:
@@ -113,6 +116,7 @@ class ClusterTests(NodeTestCase):
         [found] = examine_setup([*responses.values()])
         self.assertIn("a-1 at node-2 (client2:8000), a-2 at node-3", found.problem)
 
+    @pytest.mark.slow
     def test_member_that_is_down_is_reported_with_the_risk_to_the_quorum(self) -> None:
         self.cluster.run(5)
         follower = self.follower.node_id
@@ -120,6 +124,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found.subject, f"node-{follower} (client{follower}:8000)")
         self.assertIn("If one more is lost, the cluster stops", found.consequence)
 
+    @pytest.mark.slow
     def test_doctor_suggests_member_move_for_a_member_at_a_new_address(self) -> None:
         """Waiting does not help, because the other members still use the old address."""
         self.cluster.run(5)
@@ -132,6 +137,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found.subject, f"node-{moved} (client{moved}:8000)")
         self.assertIn(f"zconsensus member move {moved} new:7000", found.remedy)
 
+    @pytest.mark.slow
     def test_doctor_reports_a_problem_shared_by_several_members_once(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
@@ -147,6 +153,7 @@ class ClusterTests(NodeTestCase):
         self.assertTrue(second.startswith("warning  node-1 (client1:8000) stalled"))
         self.assertEqual(same.strip(), "The same holds for node-2 (client2:8000), node-3 (client3:8000).")
 
+    @pytest.mark.slow
     def test_doctor_suggests_token_file_if_a_member_rejects_the_token(self) -> None:
         """The member itself is healthy."""
         self.cluster.run(5)
@@ -157,6 +164,7 @@ class ClusterTests(NodeTestCase):
         self.assertIn("--token-file", found.remedy)
         self.assertIn("name the file with your token", found.remedy)
 
+    @pytest.mark.slow
     def test_lost_majority_is_reported_once(self) -> None:
         """It is not repeated for each member that is not ready."""
         others = tuple(node.node_id for node in self.cluster.followers())
@@ -167,6 +175,7 @@ class ClusterTests(NodeTestCase):
         self.assertEqual(found[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters respond")
         self.assertEqual(len(found), 3)
 
+    @pytest.mark.slow
     def test_lost_majority_is_reported_even_if_remaining_member_is_still_ready(self) -> None:
         self.cluster.run(5)
         survivor = self.leader
@@ -180,6 +189,7 @@ class ClusterTests(NodeTestCase):
         self.assertFalse(works([*responses.values()]))
         self.assertEqual(self.findings(responses)[0], "UNAVAILABLE The cluster has no majority: 1 of 3 voters respond")
 
+    @pytest.mark.slow
     def test_leader_that_has_just_died_is_reported_as_no_leader(self) -> None:
         self.cluster.run(5)
         dead = self.leader.node_id
@@ -188,6 +198,7 @@ class ClusterTests(NodeTestCase):
         self.assertFalse(works([*responses.values()]))
         self.assertIn("The cluster has no leader", self.findings(responses)[0])
 
+    @pytest.mark.slow
     def test_cluster_is_unhealthy_if_members_respond_but_cannot_reach_each_other(self) -> None:
         self.cluster.run(5)
         leader, responses = self.leader, self.responses()
@@ -195,6 +206,7 @@ class ClusterTests(NodeTestCase):
             self.cluster.crash(node.node_id)  # after they have responded to the doctor
         self.assertFalse(works([*self.with_view_of(leader, responses).values()]))
 
+    @pytest.mark.slow
     def test_members_that_only_doctor_cannot_reach_are_reported_as_harmless(self) -> None:
         """The reachable member is ready, so the cluster has a majority."""
         self.cluster.run(5)
@@ -210,6 +222,7 @@ class ClusterTests(NodeTestCase):
             [f"HARMLESS node-{each} (client{each}:8000) cannot be reached from here: refused" for each in others],
         )
 
+    @pytest.mark.slow
     def test_member_without_authentication_is_reported(self) -> None:
         """One open member makes the tokens of the others useless."""
         self.cluster.run(5)
@@ -222,6 +235,7 @@ class ClusterTests(NodeTestCase):
             found.startswith("CONFIGURATION node-2 (client2:8000) accepts requests without authentication"), found
         )
 
+    @pytest.mark.slow
     def test_client_with_different_permissions_on_different_members_is_reported(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
@@ -233,6 +247,7 @@ class ClusterTests(NodeTestCase):
         self.assertIn("read=shop/,write,administer at node-2 (client2:8000)", found)
         self.assertIn("read=shop/ at node-1 (client1:8000), node-3 (client3:8000)", found)
 
+    @pytest.mark.slow
     def test_member_with_outdated_revocation_list_is_reported(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
@@ -242,12 +257,14 @@ class ClusterTests(NodeTestCase):
         found += "member knows 2"
         self.assertEqual(self.findings(responses), [found.format(2, 1), found.format(3, 0)])
 
+    @pytest.mark.slow
     def test_unreachable_address_of_a_former_member_is_ignored(self) -> None:
         """The node's configuration still names it, for example after a restore without this member."""
         self.cluster.run(5)
         former = Response("client9:8000", error=ClusterUnreachable({"": "refused"}))
         self.assertEqual(self.findings({**self.responses(), 9: former}), [])
 
+    @pytest.mark.slow
     def test_doctor_reports_one_problem_for_a_cluster_not_yet_bootstrapped(self) -> None:
         responses = self.responses()
         problem = Problem("not_ready", "error", "is not ready: the node is not a member yet", exit_code=14)
@@ -255,9 +272,11 @@ class ClusterTests(NodeTestCase):
             change(responses, node_id, members=(), leader_id=None, role="learner", ready=False, problems=(problem,))
         self.assertEqual(self.findings(responses), ["UNAVAILABLE The cluster is not bootstrapped"])
 
+    @pytest.mark.slow
     def test_each_member_is_reported_if_none_responds(self) -> None:
         self.assertEqual(len(self.findings(self.responses(silent=(1, 2, 3)))), 3)
 
+    @pytest.mark.slow
     def test_doctor_suggests_member_add_for_a_node_waiting_to_join(self) -> None:
         """It may be the only node that responds, since its configuration has no client address of a member."""
         self.cluster.run(5)
@@ -270,6 +289,7 @@ class ClusterTests(NodeTestCase):
             self.assertEqual(found.problem, "is not a member: it waits to be added to the cluster")
             self.assertEqual(found.remedy, f"zconsensus member add 8 {self.cluster.address(8)}")
 
+    @pytest.mark.slow
     def test_doctor_suggests_restore_if_a_majority_has_lost_its_data(self) -> None:
         """Without a majority, no member can be replaced."""
         self.cluster.run(5)
@@ -288,6 +308,7 @@ class ClusterTests(NodeTestCase):
             self.assertIn("mount its volume", each.remedy)
             self.assertNotIn("member replace", each.remedy)
 
+    @pytest.mark.slow
     def test_cluster_with_fewer_than_three_voters_is_reported(self) -> None:
         self.cluster.run(5)
         for voters in (1, 2):
@@ -303,6 +324,7 @@ class ClusterTests(NodeTestCase):
             self.assertIn(f"has only {voters} voter", found.problem)
             self.assertIn("zconsensus init DIRECTORY --join", found.remedy)
 
+    @pytest.mark.slow
     def test_problem_reported_by_a_member_is_shown_unchanged(self) -> None:
         node = self.follower
         node.repeat("counting", lambda: "the file is empty", 1.0)
@@ -311,6 +333,7 @@ class ClusterTests(NodeTestCase):
         who = f"node-{node.node_id} (client{node.node_id}:8000)"
         self.assertEqual(found, Finding(1, who, "fails at counting: the file is empty", "", problem.remedy))
 
+    @pytest.mark.slow
     def test_different_clocks_versions_and_cluster_ids_are_reported(self) -> None:
         self.cluster.run(5)
         node_id, later = self.follower.node_id, status_of(self.responses()[1]).time_ms + 600_000
@@ -318,6 +341,7 @@ class ClusterTests(NodeTestCase):
         self.expect("HARMLESS The members have different versions: ", node_id, version="0.0.1")
         self.expect(f"CONFIGURATION client{node_id}:8000 belongs to another cluster", node_id, cluster_id="00", term=0)
 
+    @pytest.mark.slow
     def test_different_libraries_are_reported_with_their_members(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
@@ -329,6 +353,7 @@ class ClusterTests(NodeTestCase):
             ("warning", "have different libraries: SQLite 1 at node-1, SQLite 2 at node-2, SQLite 1 at node-3"),
         )
 
+    @pytest.mark.slow
     def test_doctor_reports_both_a_member_and_an_empty_node_with_the_same_id(self) -> None:
         self.cluster.run(5)
         responses = self.responses()
@@ -368,9 +393,11 @@ class NodeTests(CliTestCase):
         self.assertIn(old, text)
         self.config.write_text(text.replace(old, new))
 
+    @pytest.mark.slow
     def test_doctor_finds_no_problem_on_a_correctly_configured_node(self) -> None:
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
+    @pytest.mark.slow
     def test_unavailable_bbr_is_reported_only_with_the_wan_profile(self) -> None:
         with patch.object(_doctor_node, "use_bbr", return_value="it is forbidden"):
             self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
@@ -398,6 +425,7 @@ class NodeTests(CliTestCase):
         (self.folder / "data").chmod(0o777)
         self.doctor("every user may write to it", ExitCode.DISK_FAILED)
 
+    @pytest.mark.slow
     def test_certificate_of_another_member_is_reported(self) -> None:
         for path in self.folder.glob("*.pem"):
             path.unlink()
@@ -407,10 +435,12 @@ class NodeTests(CliTestCase):
             shutil.copy(path, self.folder)
         self.doctor("belongs to the member node-2, and this node is node-1", ExitCode.CONFIGURATION)
 
+    @pytest.mark.slow
     def test_tcp_port_in_use_is_reported(self) -> None:
         with socket.create_server(("127.0.0.1", self.ports["client"])):
             self.doctor("cannot be used: Address already in use", ExitCode.ADDRESS_IN_USE)
 
+    @pytest.mark.slow
     def test_udp_port_in_use_is_reported_only_with_quic(self) -> None:
         """The other program allows sharing the port, but a node does not share it."""
         with socket.socket(type=socket.SOCK_DGRAM) as other:
@@ -423,6 +453,7 @@ class NodeTests(CliTestCase):
         self.assertIn(f"ss -lunp 'sport = :{self.ports['peer']}'", shown)
         self.assertIn("nothing is wrong", self.run_program("doctor", "--config", self.config).stdout)
 
+    @pytest.mark.slow
     def test_doctor_points_to_the_log_of_a_node_that_fails_to_start(self) -> None:
         make_log(self.folder / "data")
         flip(segments(self.folder / "data")[0], 600)
@@ -430,11 +461,13 @@ class NodeTests(CliTestCase):
         self.assertRegex(shown, "error +This node, node-1, is not running\n.* the last lines of its log say why")
         self.assertRegex(shown, "zconsensus log replay .* --application kv")
 
+    @pytest.mark.slow
     def test_data_directory_of_another_node_is_reported(self) -> None:
         make_log(self.folder / "data", node_id=2)
         self.replace('name = "node-1"\ndata_dir', 'name = "other"\ndata_dir')
         self.doctor("node", ExitCode.CONFIGURATION)
 
+    @pytest.mark.slow
     def test_full_or_slow_disk_is_reported(self) -> None:
         usage = shutil.disk_usage(self.root)._replace(free=10**6)
         with patch.object(shutil, "disk_usage", return_value=usage):
@@ -442,11 +475,13 @@ class NodeTests(CliTestCase):
         with patch.object(_doctor_node, "_write_time", return_value=0.05):
             self.doctor("takes 50 ms for a small write", ExitCode.HARMLESS)
 
+    @pytest.mark.slow
     def test_data_directory_that_cannot_be_created_is_reported(self) -> None:
         self.replace('data_dir = "data"', 'data_dir = "/proc/data"')
         with patch.object(_doctor_node, "_write_time", side_effect=FileNotFoundError(2, "No such file or directory")):
             self.doctor(f'{self.config}: node.data_dir = "/proc/data" cannot be used', ExitCode.DISK_FAILED)
 
+    @pytest.mark.slow
     def test_stopped_node_without_data_is_an_error_only_if_its_cluster_is_running(self) -> None:
         """Before the cluster's first start, it is only a note."""
         for responses, severity in (([], "note"), ([Response("127.0.0.1:1", Status(node_id=2))], "error")):

@@ -64,6 +64,7 @@ class DiffTests(CliTestCase):
             self.assertEqual(one.get(key), other.get(key))
         return one
 
+    @pytest.mark.slow
     def test_logs_with_the_same_entries_in_different_records_are_equal(self) -> None:
         make_log(self.data, 60)
         with log_in(self.other, 2) as log:
@@ -78,6 +79,7 @@ class DiffTests(CliTestCase):
         self.assertEqual(("equal", 1, 50), (found["result"], found["first"], found["last"]))
         self.assertIn("10 entries more", found["detail"])
 
+    @pytest.mark.slow
     def test_purged_entries_are_reported_as_not_compared(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 60, node_id=2)
@@ -88,6 +90,7 @@ class DiffTests(CliTestCase):
         sides = self.of_kind("side", "diff", self.data, self.other)
         self.assertEqual([30, 0], [each["purged"]["index"] for each in sides])
 
+    @pytest.mark.slow
     def test_difference_in_entries_committed_on_both_sides_is_a_divergence(self) -> None:
         same = [put(index) for index in range(1, 20)]
         self.make_logs([*same, put(20, 1), put(21, 3)], [*same, put(20, 2), put(21, 2)], (20, 21))
@@ -105,6 +108,7 @@ class DiffTests(CliTestCase):
         found = self.diff(7)
         self.assertEqual((5, True), (found["index"], found["same_term"]))
 
+    @pytest.mark.slow
     def test_differing_entry_not_committed_in_both_logs_is_not_a_divergence(self) -> None:
         same = [put(index) for index in range(1, 5)]
         self.make_logs([*same, put(5, 2), put(6, 2)], [*same, put(5, 3)], (4, 4))
@@ -115,6 +119,7 @@ class DiffTests(CliTestCase):
         self.assertEqual(5, found["index"])
         self.assertEqual(["B"], self.lines("diff", self.data, self.other, exit_code=1)[-1]["committed_at"])
 
+    @pytest.mark.slow
     def test_diff_treats_entries_in_a_snapshot_as_committed(self) -> None:
         """The commit index on disk may lag, but every entry in a snapshot has been applied."""
         same = [put(index) for index in range(1, 5)]
@@ -138,11 +143,13 @@ class DiffTests(CliTestCase):
         purge(self.other, 30)
         self.assertEqual("incomparable", self.diff(4)["result"])
 
+    @pytest.mark.slow
     def test_two_empty_logs_are_equal(self) -> None:
         result(open_log(self.data, 1).close())
         result(open_log(self.other, 2).close())
         self.assertEqual(0, self.diff()["compared"])
 
+    @pytest.mark.slow
     def test_diff_masks_payloads_unless_asked_to_show_them(self) -> None:
         self.make_logs([put(1, value=b"secret-a")], [put(1, value=b"secret-b")])
         pair = (self.data, self.other)
@@ -156,6 +163,7 @@ class DiffTests(CliTestCase):
         self.run_log("diff", *pair, "--payload", "hex", "--application", "kv", exit_code=2)
         self.assertNotIn("crc", self.run_log("diff", *pair, "--payload", "none", "--json", exit_code=7).output)
 
+    @pytest.mark.slow
     def test_application_option_decodes_the_differing_commands(self) -> None:
         mine, theirs = (
             Entry.make(1, 1, EntryKind.COMMAND, ORDERS.encode_request(Order(item, 3)), 5)
@@ -180,6 +188,7 @@ class DiffTests(CliTestCase):
                 write(log, entry, commit=1)
         self.assertEqual(1, self.diff(7)["index"])
 
+    @pytest.mark.slow
     def test_error_names_the_log_that_is_damaged(self) -> None:
         make_log(self.data, 60)
         make_log(self.other, 60, node_id=2)
@@ -210,6 +219,7 @@ class DocumentTests(CliTestCase):
         rows = re.findall(r"^   \* - ``(\w+)``\n     - (.*(?:\n       .*)*)", text, re.MULTILINE)
         return {kind: set(re.findall(r"``(\w+)``", keys)) for kind, keys in rows}
 
+    @pytest.mark.slow
     def test_every_json_object_and_key_is_documented(self) -> None:
         with log_in(self.data) as log:
             session = Entry.make(3, 1, EntryKind.SESSION, b"\x83\x19\xea\x60\x19\x03\xe8\x18\x40", 7)

@@ -36,6 +36,7 @@ class DumpTests(CliTestCase):
     def indexes(self, *arguments: object) -> list[int]:
         return [line["index"] for line in self.of_kind("entry", "dump", self.data, *arguments)]
 
+    @pytest.mark.slow
     def test_every_entry_is_shown_once_in_order_over_all_segments(self) -> None:
         make_log(self.data, 60)
         self.assertGreater(len(segments(self.data)), 2)
@@ -57,6 +58,7 @@ class DumpTests(CliTestCase):
         [entry] = self.of_kind("entry", "dump", self.data, "--type", "timer")
         self.assertEqual((4, "timer", 9000), (entry["index"], entry["type"], entry["elapsed_ms"]))
 
+    @pytest.mark.slow
     def test_truncations_purges_and_resets_are_shown_in_order(self) -> None:
         with log_in(self.data) as log:
             write(log, config(1), put(2), put(3), commit=1)
@@ -71,6 +73,7 @@ class DumpTests(CliTestCase):
         self.assertEqual((4, 9, 1, 2), (reset["term"], reset["index"], purge["term"], purge["index"]))
         self.assertEqual(2, self.of_kind("truncate", "dump", self.data)[0]["last"])
 
+    @pytest.mark.slow
     def test_entries_can_be_filtered_by_index_term_and_type(self) -> None:
         with log_in(self.data) as log:
             write(log, config(1), noop(2), put(3), commit=1)
@@ -91,6 +94,7 @@ class DumpTests(CliTestCase):
             {"ttl_ms": 60000, "max_sessions": 1000, "window": 64, "reply_bytes": 10000}, shown["session_settings"]
         )
 
+    @pytest.mark.slow
     def test_type_filter_can_select_seals_marks_and_hard_states(self) -> None:
         make_log(self.data, 60)
         kinds = {line["kind"] for line in self.lines("dump", self.data, "--type", "seal")}
@@ -101,6 +105,7 @@ class DumpTests(CliTestCase):
         states = self.of_kind("state", "dump", self.data, "--type", "state")
         self.assertEqual(59, states[-1]["commit"])
 
+    @pytest.mark.slow
     def test_index_range_also_filters_hard_states_and_marks(self) -> None:
         """A record matches by its entries or, if it has none, by the log's last index when it was written."""
         with log_in(self.data) as log:
@@ -122,6 +127,7 @@ class DumpTests(CliTestCase):
         self.assertEqual([], self.of_kind("record", "dump", self.data, "--type", "mark", "--to", 4))
         self.assertEqual(1, len(self.of_kind("record", "dump", self.data, "--type", "mark", "--from", 5)))
 
+    @pytest.mark.slow
     def test_index_range_gives_the_same_entries_as_a_full_dump(self) -> None:
         """The dump uses seals to skip segments, which must also work after truncations."""
         with log_in(self.data) as log:
@@ -137,6 +143,7 @@ class DumpTests(CliTestCase):
             newest = {each["index"]: each["term"] for each in some}
             self.assertEqual({n: term for n, term in live.items() if first <= n <= last}, newest)
 
+    @pytest.mark.slow
     def test_payload_can_be_omitted_or_shown_as_hex_or_text(self) -> None:
         with log_in(self.data) as log:
             write(log, Entry.make(1, 1, EntryKind.COMMAND, b"caf\xc3\xa9\x1b[31m", 5))
@@ -186,6 +193,7 @@ class DumpTests(CliTestCase):
             self.assertIn("imported", found.stderr)
             self.assertTrue([json.loads(line) for line in found.stdout.splitlines()])
 
+    @pytest.mark.slow
     def test_application_option_decodes_custom_commands(self) -> None:
         with log_in(self.data) as log:
             good = ORDERS.encode_request(Order("apples", 3, b"\xff"))
@@ -202,6 +210,7 @@ class DumpTests(CliTestCase):
             found = self.run_log("dump", self.data, "--application", wrong, exit_code=2)
             self.assertIn(wrong, found.output)
 
+    @pytest.mark.slow
     def test_damaged_record_is_reported_and_later_entries_are_shown(self) -> None:
         """The damage is also reported if a filter would hide the record (S-02)."""
         make_log(self.data, 60)
@@ -218,6 +227,7 @@ class DumpTests(CliTestCase):
         newest = self.of_kind("entry", "dump", self.data, "--last", 1, exit_code=5)
         self.assertEqual([60], [each["index"] for each in newest])
 
+    @pytest.mark.slow
     def test_damaged_record_header_does_not_hide_later_entries(self) -> None:
         """The length in a damaged header must not be trusted (S-03)."""
         make_log(self.data, 60)
@@ -229,6 +239,7 @@ class DumpTests(CliTestCase):
         self.assertEqual((record.position, record.size), (damage["offset"], damage["size"]))
         self.assertEqual(60, [line["index"] for line in lines if line["kind"] == "entry"][-1])
 
+    @pytest.mark.slow
     def test_dump_reports_damage_that_would_prevent_a_start(self) -> None:
         """This holds even if all remaining records are valid, or a filter skips the damage (S-07, S-08, J-100)."""
         make_log(self.data, 120)
@@ -251,6 +262,7 @@ class DumpTests(CliTestCase):
             path.write_bytes(content)
         self.run_log("dump", self.data)
 
+    @pytest.mark.slow
     def test_filtered_dump_reports_damage_only_in_segments_that_it_reads(self) -> None:
         """Only ``verify`` reads everything, as docs/reference/log-tool.rst says."""
         make_log(self.data, 120)
@@ -262,6 +274,7 @@ class DumpTests(CliTestCase):
         self.run_log("dump", self.data, "--to", record.first, exit_code=5)
         self.run_log("verify", self.data, exit_code=5)
 
+    @pytest.mark.slow
     def test_torn_tail_does_not_hide_corruption_in_an_earlier_segment(self) -> None:
         """A starting node would truncate the torn tail and not notice the corruption (S-01, S-02)."""
         make_log(self.data, 60)

@@ -41,6 +41,7 @@ class Closed(zc.DomainError):
 
 
 class OutcomeTests(ReplayTestCase):
+    @pytest.mark.slow
     def test_each_command_is_printed_with_its_caller_and_its_result_or_refusal(self) -> None:
         self.start()
         session = self.cluster.result(self.node.register_session(owner="desk"))
@@ -141,6 +142,7 @@ class OddValueTests(ReplayTestCase):
     def output(self, *options: str) -> list[str]:
         return self.run_log("replay", self.data, "--application", f"{__name__}:odd", *options).stdout.splitlines()
 
+    @pytest.mark.slow
     def test_result_or_refusal_that_cannot_be_shown_does_not_end_the_replay(self) -> None:
         self.start(odd)
         for command in product(("return", "refuse"), self.NAMES):
@@ -215,6 +217,7 @@ class SubscriberTests(ReplayTestCase):
 
 
 class FailureTests(ReplayTestCase):
+    @pytest.mark.slow
     def test_failing_entry_beyond_the_commit_index_on_disk_is_shown_with_its_traceback(self) -> None:
         self.start(library.buggy)
         self.lend()
@@ -233,6 +236,7 @@ class FailureTests(ReplayTestCase):
         found = self.replay("--state", "--before", self.stop_with_bug(), name="buggy")
         self.assertIn("state.loans['book-1'].reader = 'anna'\n", found.stdout)
 
+    @pytest.mark.slow
     def test_release_that_changes_the_past_fails_at_a_recorded_digest(self) -> None:
         self.start(digest_interval=0.5)
         self.lend()
@@ -248,6 +252,7 @@ class FailureTests(ReplayTestCase):
         self.snapshot()
         self.assertRegex(self.replay(name="fails_in_restore", exit_code=9).stderr, "(?s)Traceback.*unknown format")
 
+    @pytest.mark.slow
     def test_machine_that_waits_gets_a_message_that_says_so(self) -> None:
         self.start(library.tally)
         self.lend()
@@ -256,6 +261,7 @@ class FailureTests(ReplayTestCase):
             found = self.replay(*options, name=name, exit_code=2)
             self.assertRegex(found.stderr, "error: the state machine waits for a thread or a timer")
 
+    @pytest.mark.slow
     def test_release_that_a_node_would_refuse_is_refused_but_can_replay_up_to_the_rise_of_the_version(self) -> None:
         self.start(snapshot_policy="never")
         last = self.lend()
@@ -267,6 +273,7 @@ class FailureTests(ReplayTestCase):
         self.replay("--before", last + 1)
         self.assertIn("kind of state", self.replay(name="tally", exit_code=15).stderr)
 
+    @pytest.mark.slow
     def test_damaged_record_is_reported_as_damage(self) -> None:
         self.start(snapshot_policy="never")
         self.lend(40)
@@ -277,6 +284,7 @@ class FailureTests(ReplayTestCase):
 
 
 class RangeTests(ReplayTestCase):
+    @pytest.mark.slow
     def test_replay_starts_from_the_newest_snapshot_that_precedes_the_wanted_entry(self) -> None:
         self.start(max_in_snapshot_log_to_keep=1)
         _, _, older, newer = ((self.lend(30), self.snapshot())[1] for _ in range(4))
@@ -291,6 +299,7 @@ class RangeTests(ReplayTestCase):
             self.assertIn(f"the earliest entry that a replay can reach is {older + 1}", refusal)
             self.assertIn("it ends with entry", self.replay(option, 1000, exit_code=2).stderr)
 
+    @pytest.mark.slow
     def test_member_that_was_sent_a_snapshot_goes_back_only_to_that(self) -> None:
         self.start(ids=(1, 2, 3), max_in_snapshot_log_to_keep=0)
         self.lend(3)
@@ -303,6 +312,7 @@ class RangeTests(ReplayTestCase):
         refusal = self.replay("--from", 1, source=self.root / f"node-{away}", exit_code=2).stderr
         self.assertIn(f"can reach is {sent + 1}", refusal)
 
+    @pytest.mark.slow
     def test_entries_that_a_new_leader_has_replaced_are_not_applied(self) -> None:
         self.start(ids=(1, 2, 3))
         old = self.node
@@ -318,6 +328,7 @@ class RangeTests(ReplayTestCase):
         books = [each["payload"]["book"] for each in self.outcomes(source=directory) if each["type"] == "command"]
         self.assertEqual(books, ["book-1", "book-2"])
 
+    @pytest.mark.slow
     def test_backup_is_replayed_from_its_snapshot(self) -> None:
         self.start(snapshot_policy="never")
         self.lend()
@@ -329,6 +340,7 @@ class RangeTests(ReplayTestCase):
         flip(backup, backup.stat().st_size - 40)
         self.replay(source=backup, exit_code=5)
 
+    @pytest.mark.slow
     def test_snapshots_in_another_directory_are_asked_for_and_used(self) -> None:
         self.start(max_in_snapshot_log_to_keep=0)
         self.cluster.stop(1)
@@ -343,6 +355,7 @@ class RangeTests(ReplayTestCase):
 
 
 class DifferingMemberTests(ReplayTestCase):
+    @pytest.mark.slow
     def test_replays_look_equal_until_a_snapshot_has_the_difference_which_a_restart_then_keeps(self) -> None:
         self.start(ids=(1, 2, 3), digest_interval=0.5)
         self.lend()
@@ -374,6 +387,7 @@ class Key:
 
 
 class StateTests(ReplayTestCase):
+    @pytest.mark.slow
     def test_state_has_one_value_in_each_line(self) -> None:
         self.start()
         self.lend()

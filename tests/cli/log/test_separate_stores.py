@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.kits.cli import CliTestCase, flip, make_log, purge, save_snapshot, segments
 from zlayer_consensus.storage import mark_own_stores
 
@@ -15,12 +17,14 @@ class SeparateDirectoriesTests(CliTestCase):
         purge(self.data, 30)
         (self.data / "snap").rmdir()
 
+    @pytest.mark.slow
     def test_log_alone_gets_no_verdict_on_the_node_and_no_advice_to_replace_it(self) -> None:
         for command in ("verify", "stat"):
             found = self.verdict(command, exit_code=1)
             self.assertEqual((found["verdict"], found["opening"], found["advice"]), ("incomplete", "unknown", ""))
             self.assertIn("--snapshots", found["rule"])
 
+    @pytest.mark.slow
     def test_both_directories_together_are_clean(self) -> None:
         for command in ("verify", "stat"):
             self.assertEqual(self.verdict(command, "--snapshots", self.snapshots)["verdict"], "clean")
@@ -29,6 +33,7 @@ class SeparateDirectoriesTests(CliTestCase):
         flip(segments(self.data)[-2], 4096 + 100)
         self.assertEqual(self.verdict("verify", exit_code=5)["verdict"], "rot")
 
+    @pytest.mark.slow
     def test_snapshots_alone_are_refused_with_the_remedy(self) -> None:
         refusal = self.run_log("verify", self.snapshots, exit_code=4).output
         self.assertIn(f"name that one, and add --snapshots {self.snapshots}", refusal)
@@ -37,6 +42,7 @@ class SeparateDirectoriesTests(CliTestCase):
         refusal = self.run_log("verify", self.data, "--snapshots", self.root, exit_code=4).output
         self.assertIn("holds no snapshots", refusal)
 
+    @pytest.mark.slow
     def test_backup_needs_both_directories(self) -> None:
         self.assertIn(
             "--snapshots", self.run_program("backup", "--directory", self.data, self.file, exit_code=4).output

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.kits.cli import (
     MEMBERSHIP,
     START_MS,
@@ -22,6 +24,7 @@ from zlayer_consensus.raft import LogWrite
 
 
 class SegmentTests(CliTestCase):
+    @pytest.mark.slow
     def test_log_is_summarized_despite_a_corrupt_first_entry(self) -> None:
         make_log(self.data, 60)
         path = segments(self.data)[0]
@@ -29,6 +32,7 @@ class SegmentTests(CliTestCase):
         self.assertEqual(60, self.of_kind("log", "stat", self.data, exit_code=5)[0]["entries"])
         self.assertEqual(f"wal/{path.name}", self.verdict("stat", exit_code=5)["file"])
 
+    @pytest.mark.slow
     def test_segments_are_listed_even_if_the_log_cannot_be_opened(self) -> None:
         make_log(self.data, 120)
         files = segments(self.data)
@@ -38,6 +42,7 @@ class SegmentTests(CliTestCase):
         self.assertEqual(["bad"] + ["ok"] * (len(files) - 1), [each["header"] for each in found])
         self.assertEqual(1, self.of_kind("identity", "stat", self.data, exit_code=5)[0]["node_id"])
 
+    @pytest.mark.slow
     def test_each_gap_in_the_segment_numbers_is_shown(self) -> None:
         """A node refuses to start with a gap, and ``stat`` shows all the missing segments (S-07)."""
         make_log(self.data, 120)
@@ -54,6 +59,7 @@ class SegmentTests(CliTestCase):
         self.assertLess(shown.index(files[2].name), shown.index("segments 4 to 5"))
         self.assertLess(shown.index("segments 4 to 5"), shown.index(files[5].name))
 
+    @pytest.mark.slow
     def test_purged_log_without_its_snapshot_is_reported_as_damaged(self) -> None:
         """The log itself is intact, but a node would refuse to start."""
         make_log(self.data, 120)
@@ -66,6 +72,7 @@ class SegmentTests(CliTestCase):
 
 
 class StatTests(CliTestCase):
+    @pytest.mark.slow
     def test_stat_shows_identity_hard_state_entries_and_segments(self) -> None:
         make_log(self.data, 60)
         save_snapshot(self.data, 20)
@@ -98,6 +105,7 @@ class StatTests(CliTestCase):
         self.assertEqual(("header", 120), (state["from"], state["offset"]))
         self.assertEqual(f"wal/{segments(self.data)[-1].name}", state["file"])
 
+    @pytest.mark.slow
     def test_stat_shows_snapshot_details_from_the_manifest(self) -> None:
         make_log(self.data, 60)
         save_snapshot(self.data, 40)

@@ -88,6 +88,7 @@ class VerifyTests(CliTestCase):
         self.assertNotEqual("", found["advice"])
         return found
 
+    @pytest.mark.slow
     def test_intact_directory_is_reported_as_clean(self) -> None:
         found = self.verdict("verify")
         self.assertEqual(("clean", "opens", 0), (found["verdict"], found["opening"], found["findings"]))
@@ -95,6 +96,7 @@ class VerifyTests(CliTestCase):
         self.assertLessEqual({f"wal/{path.name}" for path in self.segments}, checked)
         self.assertLessEqual({"snap/20-1", "snap/40-1"}, checked)
 
+    @pytest.mark.slow
     def test_torn_tail_is_reported_where_opening_the_log_truncates_it(self) -> None:
         """The report also names the first entry that is dropped (S-01)."""
         offset = add_torn_record(self.data)
@@ -109,6 +111,7 @@ class VerifyTests(CliTestCase):
         [aside] = self.of_kind("quarantine", "stat", self.data)
         self.assertIn(f"-at-{offset}-", aside["file"])
 
+    @pytest.mark.slow
     def test_damage_in_the_newest_segment_is_reported_as_corruption(self) -> None:
         """The cases are a flipped bit, a wrong length, a lost record, and a misdirected write (S-02 to S-05)."""
         data = self.newest.read_bytes()
@@ -137,6 +140,7 @@ class VerifyTests(CliTestCase):
                 self.run_log("dump", self.data, exit_code=5)
             path.write_bytes(data)
 
+    @pytest.mark.slow
     def test_seal_with_a_wrong_count_is_reported_as_corrupt(self) -> None:
         """The seal's checksums are valid (J-100)."""
         path = self.segments[1]
@@ -149,6 +153,7 @@ class VerifyTests(CliTestCase):
         found = self.assert_damaged(path, offset=seal.position, opening="refuses")
         self.assertIn("counts", found["rule"])
 
+    @pytest.mark.slow
     def test_corruption_in_sealed_segments_is_found_although_the_log_opens(self) -> None:
         """Each damaged segment is named (S-02)."""
         for path in self.segments[:2]:
@@ -157,6 +162,7 @@ class VerifyTests(CliTestCase):
         found = self.of_kind("finding", "verify", self.data, exit_code=5)
         self.assertEqual([f"wal/{path.name}" for path in self.segments[:2]], [each["file"] for each in found])
 
+    @pytest.mark.slow
     def test_damage_in_a_record_of_truncated_entries_is_found(self) -> None:
         """No entry of the log is in that record, so reading the entries would not find it."""
         shutil.rmtree(self.data)
@@ -169,17 +175,20 @@ class VerifyTests(CliTestCase):
         flip(path, records(path)[1].position + 80)
         self.assert_damaged(path, offset=records(path)[1].position, opening="opens")
 
+    @pytest.mark.slow
     def test_data_after_a_seal_is_reported_as_damage(self) -> None:
         path = self.segments[0]
         seal = records(path)[-1]
         overwrite(path, seal.position + seal.size + SECTOR, b"x")
         self.assert_damaged(path, rule="there is data after the seal", opening="opens")
 
+    @pytest.mark.slow
     def test_missing_log_directory_is_reported_as_damage(self) -> None:
         shutil.rmtree(self.data / "wal")
         self.assertEqual("refuses", self.verdict("verify", exit_code=5)["opening"])
         self.assertEqual("refuses", self.verdict("stat", exit_code=5)["opening"])
 
+    @pytest.mark.slow
     def test_damaged_or_missing_identity_file_is_reported(self) -> None:
         path = self.data / "identity"
         data = path.read_bytes()
@@ -191,6 +200,7 @@ class VerifyTests(CliTestCase):
         path.write_bytes(data)
         self.verdict("verify")
 
+    @pytest.mark.slow
     def test_damaged_snapshots_are_reported(self) -> None:
         """Only damage in the newest snapshot prevents a start, because a node does not read the older one (S-16)."""
         for name, part, opening in (("40-1", "manifest", "refuses"), ("40-1", "1", "refuses"), ("20-1", "0", "opens")):
@@ -203,10 +213,12 @@ class VerifyTests(CliTestCase):
         (self.data / "snap" / "40-1" / "1").unlink()
         self.assertEqual("snap/40-1/1", self.verdict("verify", exit_code=5)["file"])
 
+    @pytest.mark.slow
     def test_snapshot_directory_with_an_invalid_name_is_reported(self) -> None:
         (self.data / "snap" / "4O-1").mkdir()
         self.assertEqual("snap/4O-1", self.verdict("verify", exit_code=5)["file"])
 
+    @pytest.mark.slow
     def test_gap_between_log_and_snapshot_is_reported_as_damage(self) -> None:
         """The log ends before the node's own snapshot, or was purged past the snapshot (S-17, J-81)."""
         save_snapshot(self.data, 70)
@@ -232,12 +244,14 @@ class VerifyTests(CliTestCase):
         self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
         self.assertIn((b"o" * 16).hex(), found["rule"])
 
+    @pytest.mark.slow
     def test_snapshot_without_this_node_is_reported_if_it_contradicts_the_log(self) -> None:
         others = Membership.initial([replace(each, node_id=each.node_id + 10) for each in MEMBERSHIP.members.values()])
         save_snapshot(self.data, 50, membership=others)
         found = self.verdict("verify", exit_code=4)
         self.assertEqual(("snap/50-1", "refuses"), (found["file"], found["opening"]))
 
+    @pytest.mark.slow
     def test_unreadable_file_is_reported_as_a_disk_error_and_not_as_damage(self) -> None:
         with mock.patch("os.access", return_value=False):
             self.run_log("verify", self.data)
@@ -249,11 +263,13 @@ class VerifyTests(CliTestCase):
             self.assertIn("Is a directory", output)
             self.assertNotIn("None", output)
 
+    @pytest.mark.slow
     def test_undecodable_configuration_entry_is_reported_as_damage(self) -> None:
         with log_in(self.data) as log:
             write(log, Entry.make(61, 1, EntryKind.CONFIG, b"nonsense", START_MS + 61), commit=60)
         self.assertIn("configuration in entry 61", self.verdict("verify", exit_code=5)["rule"])
 
+    @pytest.mark.slow
     def test_unusual_but_valid_logs_are_reported_as_clean(self) -> None:
         """The logs have truncations across segments, resets, purges, and a crash just before a segment is sealed."""
         with log_in(self.data) as log:
@@ -323,6 +339,7 @@ class RunningTests(CliTestCase):
         self.assertIsNone(lock_holder(lock, str(self.root / "no-list")))
         self.assertFalse(lock_holder(str(self.root / "no-lock")))
 
+    @pytest.mark.slow
     def test_commands_see_new_entries_while_the_log_grows(self) -> None:
         for index in range(41, 60):
             write(self.log, put(index), commit=index - 1)
@@ -334,6 +351,7 @@ class RunningTests(CliTestCase):
         save_snapshot(self.data, 35)
         self.verdict("verify")
 
+    @pytest.mark.slow
     def test_examining_a_directory_does_not_prevent_a_node_from_starting(self) -> None:
         """The commands never take the directory's lock (S-20)."""
         result(self.log.close())
@@ -362,6 +380,7 @@ class RunningTests(CliTestCase):
 
         return DataDirectory(str(self.data), files=Halfway(RealFileSystem()), sleep=slept.append), slept
 
+    @pytest.mark.slow
     def test_write_in_progress_is_not_reported_as_damage(self) -> None:
         for heals_after in (1, 5):
             directory, slept = self.torn(heals_after)
@@ -375,6 +394,7 @@ class RunningTests(CliTestCase):
             self.assertEqual([], self.problems(directory))
             write(self.log, after=40, commit=40)
 
+    @pytest.mark.slow
     def test_record_that_stays_incomplete_is_reported_as_a_torn_write(self) -> None:
         directory, slept = self.torn(1000)
         _, _, verdict = judge(directory)

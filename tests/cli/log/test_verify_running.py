@@ -113,6 +113,7 @@ class RunningNodeTests(CliTestCase):
         """Return a hook that calls ``action`` whenever the records of the newest segment are about to be read."""
         return lambda path, offset: (path, offset) == (str(segments(self.data)[-1]), SEGMENT_HEADER) and action()
 
+    @pytest.mark.slow
     def test_segment_sealed_during_verify_is_not_reported_as_damaged(self) -> None:
         self.check(self.at_each_replay(self.node.fill_segment))
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
 from prometheus_client.core import GaugeMetricFamily
 from twisted.logger import LogLevel
 
@@ -25,6 +26,7 @@ def hello(request: HttpRequest) -> HttpResponse:
 
 
 class ExampleTests(HostTestCase):
+    @pytest.mark.slow
     def test_application_has_a_route_a_status_field_a_metric_and_a_quota(self) -> None:
         self.start(NOTES, quota_bytes=5)
         self.assertEqual(self.json("PUT", "/v1/notes", body=b"hello"), {"number": 1})
@@ -35,6 +37,7 @@ class ExampleTests(HostTestCase):
         status, body = self.send("PUT", "/v1/notes", body=b"more")
         self.assertEqual((status, json.loads(body)["attributes"]), (507, {"size": 5, "limit": 5}))
 
+    @pytest.mark.slow
     def test_policy_of_a_route_is_enforced(self) -> None:
         self.start(NOTES)
         self.assertEqual(self.send("GET", "/v1/notes", "unknown")[0], 401)
@@ -42,6 +45,7 @@ class ExampleTests(HostTestCase):
         self.assertEqual(self.send("PUT", "/v1/notes", body=bytes(1001))[0], 413)
         self.assertEqual(self.send("DELETE", "/v1/notes")[0], 405)
 
+    @pytest.mark.slow
     def test_path_of_the_store_gets_404_with_the_name_of_the_application(self) -> None:
         self.start(NOTES)
         self.assertIn("runs the application Notes", self.json("GET", "/v1/kv/key")["message"])
@@ -56,6 +60,7 @@ class JsonCallTests(HostTestCase):
         self.add("sender", read=(b"some/",), write=ALL)
         self.start(zc.Application(example("seats").Seats))
 
+    @pytest.mark.slow
     def test_command_needs_the_right_to_write_everything(self) -> None:
         body = b'{"seat": "A1", "customer": "anna"}'
         statuses = [self.send("POST", "/v1/calls/hold", name, body)[0] for name in ("unknown", "monitor", "reader")]
@@ -63,6 +68,7 @@ class JsonCallTests(HostTestCase):
         self.assertEqual(self.send("POST", "/v1/calls/hold", "sender", body)[0], 200)
         self.assertEqual(self.json("POST", "/v1/calls/hold", "sender", body)["code"], "SeatTaken")
 
+    @pytest.mark.slow
     def test_query_needs_the_right_to_read_everything(self) -> None:
         for path in ("/v1/calls/customer", "/v1/calls/customer?stale=yes"):
             statuses = [
@@ -71,11 +77,13 @@ class JsonCallTests(HostTestCase):
             self.assertEqual(statuses, [401, 403, 403])
             self.assertEqual(self.json("POST", path, "reader", b'{"seat": "A1"}'), {"result": None})
 
+    @pytest.mark.slow
     def test_follower_forwards_a_call_unless_the_request_forbids_it(self) -> None:
         for name, body in (("hold", b'{"seat": "A1", "customer": "anna"}'), ("customer", b'{"seat": "A1"}')):
             statuses = [self.send("POST", f"/v1/calls/{name}?forward={each}", body=body)[0] for each in ("no", "yes")]
             self.assertEqual(statuses, [421, 200])
 
+    @pytest.mark.slow
     def test_client_without_rights_does_not_get_the_list_of_methods(self) -> None:
         self.assertIn("hold(seat", self.json("POST", "/v1/calls/other", "writer")["message"])
         status, body = self.send("POST", "/v1/calls/other", "monitor")
@@ -83,11 +91,13 @@ class JsonCallTests(HostTestCase):
 
 
 class RouteTests(HostTestCase):
+    @pytest.mark.slow
     def test_route_for_a_subtree_gets_the_client_and_the_segments(self) -> None:
         self.start_with(lambda host: host.add_route("GET POST", "/a/b/c/...", OPEN, hello))
         self.assertEqual(self.json("POST", "/a/b/c/d/e%2Ff", "monitor"), ["monitor", "POST", "e/f"])
         self.assertEqual(self.send("GET", "/a/b/c")[0], 404)
 
+    @pytest.mark.slow
     def test_refusal_gets_the_status_that_the_application_has_chosen(self) -> None:
         def refuse(request: HttpRequest) -> HttpResponse:
             raise zc.DomainError(request.query.decode(), "no")
@@ -112,12 +122,14 @@ class RouteTests(HostTestCase):
         status, body = self.send("GET", "/refuse")
         self.assertEqual((status, json.loads(body)["attributes"]), (409, {"number": 7}))
 
+    @pytest.mark.slow
     def test_route_that_returns_no_response_gets_500_and_is_logged(self) -> None:
         wrong: Any = lambda request: b"text"  # noqa: E731
         self.start_with(lambda host: host.add_route("GET", "/wrong", OPEN, wrong))
         self.assertEqual(self.send("GET", "/wrong")[0], 500)
         self.assertIn("must return an HttpResponse", str(self.flushLoggedErrors(TypeError)[0].value))
 
+    @pytest.mark.slow
     def test_route_that_would_never_be_served_or_would_replace_another_is_refused(self) -> None:
         def setup(host: zc.Host) -> None:
             host.add_route("GET", "/taken", OPEN, hello)
@@ -151,6 +163,7 @@ class ReportTests(HostTestCase):
         self.cluster.advance(1)
         self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
 
+    @pytest.mark.slow
     def test_failing_functions_are_left_out_and_reported_until_they_work_again(self) -> None:
         def collect(state: Any) -> Iterator[GaugeMetricFamily]:
             yield GaugeMetricFamily("first" if state.texts else "zconsensus_term", "", 1)
@@ -173,6 +186,7 @@ class ReportTests(HostTestCase):
         self.assertEqual(self.json("GET", "/v1/status")["application_status"], {"first": 3, "good": 1})
         self.assertEqual(self.json("GET", "/v1/status")["problems"], [])
 
+    @pytest.mark.slow
     def test_values_that_cannot_be_encoded_are_left_out(self) -> None:
         def setup(host: zc.Host) -> None:
             host.add_status_field("bad", lambda *_: "\udcff")
@@ -210,6 +224,7 @@ class UnusedArgumentTests(HostTestCase):
             with self.assertRaisesRegex(TypeError, name):
                 NOTES.replace(**{name: value})
 
+    @pytest.mark.slow
     def test_setup_that_returns_a_coroutine_is_refused(self) -> None:
         async def setup(host: zc.Host) -> None:
             pass

@@ -84,6 +84,7 @@ class FileTests(DescriptorTestCase):
             lambda: files.lock(f"{self.path}/LOCK").release(),
         ]
 
+    @pytest.mark.slow
     def test_file_operations_retry_until_a_descriptor_is_free(self) -> None:
         attempts: list[None] = []
 

@@ -7,6 +7,7 @@ import sys
 import tempfile
 from threading import Event
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.daemon._process._log_writer import BackgroundWriter
@@ -40,6 +41,7 @@ class BackgroundWriterTests(SynchronousTestCase):
         self.addCleanup(self.file.unblocked.set)
         self.writer = BackgroundWriter(self.file)
 
+    @pytest.mark.slow
     def test_blocked_output_drops_the_oldest_lines_without_blocking(self) -> None:
         """The newest lines are kept, because they may give the reason for an exit."""
         self.writer.write("first\n")
@@ -80,6 +82,7 @@ class BackgroundWriterTests(SynchronousTestCase):
             file.seek(0)
             self.assertEqual(file.read(), "".join(f"{number} é\n" for number in range(100)))
 
+    @pytest.mark.slow
     def test_forked_child_writes_only_its_own_lines(self) -> None:
         """twistd forks after it has logged its first lines, and the child must not repeat them.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail
 
 import zlayer_consensus as zc
@@ -42,6 +43,7 @@ class OrderCases(OrderTestCase):
     def setUp(self) -> None:
         self.begin()
 
+    @pytest.mark.slow
     def test_calls_keep_their_order_although_messages_are_lost_duplicated_and_reordered(self) -> None:
         link = self.link(self.follower, self.leader)
         link.loss = link.reply_loss = link.duplicate = link.straggle = 0.15
@@ -56,6 +58,7 @@ class OrderCases(OrderTestCase):
         self.cluster.network.restore()
         self.assert_notes(range(600))
 
+    @pytest.mark.slow
     def test_lost_registration_is_repeated_soon_although_connections_were_reset_before(self) -> None:
         call, resets = Peers.call, iter(range(5))
 
@@ -67,6 +70,7 @@ class OrderCases(OrderTestCase):
         self.patch(Peers, "call", reset)
         self.assertEqual(self.cluster.result(self.other.propose(self.calls.note(1), timeout=10), 20), 1)
 
+    @pytest.mark.slow
     def test_lost_registration_is_repeated_sooner_with_a_short_proposal_timeout(self) -> None:
         self.begin(proposal_timeout=0.5)
         link = self.link(self.other, self.leader)
@@ -77,11 +81,13 @@ class OrderCases(OrderTestCase):
         self.cluster.error(first, zc.TemporaryError)
         self.assertEqual(self.cluster.result(self.other.propose(self.calls.note(2), timeout=2)), 1)
 
+    @pytest.mark.slow
     def test_registration_that_takes_longer_than_proposal_timeout_succeeds_for_a_patient_call(self) -> None:
         self.begin(proposal_timeout=0.1)
         self.cluster.network.default.delay = (0.04, 0.04)
         self.assertEqual(self.cluster.result(self.other.propose(self.calls.note(1), timeout=5)), 1)
 
+    @pytest.mark.slow
     def test_call_waits_for_an_earlier_one_whose_message_is_lost(self) -> None:
         link = self.link(self.follower, self.leader)
         link.loss = 1
@@ -92,6 +98,7 @@ class OrderCases(OrderTestCase):
         self.assertEqual(self.cluster.result(first) + self.cluster.result(second), [1, 2])
         self.assert_notes([1, 2])
 
+    @pytest.mark.slow
     def test_call_that_is_too_early_is_refused_with_the_code_that_its_sender_repeats(self) -> None:
         payload, session = self.leader._types.encode_request(self.calls.note(1)), parts(self.follower).calls._session
         early = ForwardedProposal(
@@ -101,10 +108,12 @@ class OrderCases(OrderTestCase):
         reply: Any = self.leader.raft_service.handle(envelope_from(self.follower, self.leader), request)
         self.assertEqual(self.cluster.result(reply).outcomes[0].error, "out_of_order")
 
+    @pytest.mark.slow
     def test_call_that_is_too_early_until_its_timeout_is_not_reported_as_overtaken(self) -> None:
         self.patch(parts(self.leader).proposals, "_in_order", lambda batch: ([], batch))
         self.assertIsInstance(self.cluster.result(self.call([1], timeout=0.7))[0], DeadlineExceeded)
 
+    @pytest.mark.slow
     def test_call_that_has_timed_out_holds_up_no_later_one_and_never_takes_effect_after_it(self) -> None:
         link = self.link(self.follower, self.leader)
         link.clogged = True
@@ -118,11 +127,13 @@ class OrderCases(OrderTestCase):
         self.cluster.run(5)
         self.assert_notes([2])
 
+    @pytest.mark.slow
     def test_error_of_a_call_that_times_out_in_its_first_attempt_names_no_repetition(self) -> None:
         self.link(self.follower, self.leader).clogged = True
         [error] = self.cluster.result(self.call([1], timeout=0.2))
         self.assertEqual(error.reason, "no result within 0.2 s")
 
+    @pytest.mark.slow
     def test_callback_may_cancel_the_next_call_and_stop_the_node(self) -> None:
         first, second, third = (self.follower.propose(self.calls.note(number)) for number in (1, 2, 3))
         _ = first.addCallback(lambda _: second.cancel()).addCallback(lambda _: self.follower.shutdown())
@@ -130,6 +141,7 @@ class OrderCases(OrderTestCase):
         self.failureResultOf(second, CancelledError)
         self.assertEqual(self.cluster.result(third), 3)
 
+    @pytest.mark.slow
     def test_call_too_far_above_the_oldest_open_one_waits_at_its_caller(self) -> None:
         self.patch(_ordered_calls, "ORDERED_WINDOW", 50)
         self.link(self.follower, self.leader).reply_loss = 1
@@ -141,6 +153,7 @@ class OrderCases(OrderTestCase):
 
 
 class SessionCases(OrderTestCase):
+    @pytest.mark.slow
     def test_calls_that_an_expired_session_has_refused_keep_their_order_in_a_new_one(self) -> None:
         self.begin(max_sessions=1)
         self.cluster.result(self.leader.register_session())  # which displaces the follower's
@@ -156,6 +169,7 @@ class SessionCases(OrderTestCase):
             self.cluster.error(node.propose(self.calls.note(9), session=session, sequence=1000), SessionExpired)
         self.assertEqual(self.cluster.result(self.call([1])), [1])
 
+    @pytest.mark.slow
     def test_callback_may_cancel_a_call_that_waits_for_a_session_while_the_node_stops(self) -> None:
         self.begin()
         self.cluster.isolate(self.other)

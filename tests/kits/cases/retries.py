@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
@@ -39,15 +40,18 @@ class RetryCases(CounterTestCase):
         self.cluster.step = 0.005
         return proposing
 
+    @pytest.mark.slow
     def test_command_whose_leader_dies_before_it_replies_is_applied_once(self) -> None:
         last = self.other.metrics().last.index
         applied = self.cluster.result(self.lose_the_reply(self.add([1])))
         self.assertGreater(applied.index, last + 1)  # it is that of a repetition
         self.assertEqual((applied.result, self.count()), (1, 1))
 
+    @pytest.mark.slow
     def test_error_of_a_repeated_command_is_its_result(self) -> None:
         self.cluster.error(self.lose_the_reply(self.add([-1])), zc.DomainError)
 
+    @pytest.mark.slow
     def test_call_with_its_own_session_is_not_repeated(self) -> None:
         session = self.cluster.result(self.follower.register_session())
         proposing = self.lose_the_reply(self.add([1]), session=session, sequence=1)
@@ -56,11 +60,13 @@ class RetryCases(CounterTestCase):
     def test_call_that_may_not_be_forwarded_fails_at_once(self) -> None:
         self.cluster.error(self.follower.propose(self.add([1]), forward=False), zc.NotLeader, 0.01)
 
+    @pytest.mark.slow
     def test_failure_after_an_unknown_attempt_is_an_unknown_outcome(self) -> None:
         proposing = self.lose_the_reply(self.add([1]), timeout=8)
         self.kill(self.other.node_id)
         self.assertIn("a repetition ended with", str(self.cluster.error(proposing, zc.OutcomeUnknown, 8.1)))
 
+    @pytest.mark.slow
     def test_stop_after_an_unknown_attempt_is_an_unknown_outcome(self) -> None:
         proposing = self.lose_the_reply(self.add([1]), timeout=60)
         self.kill(self.other.node_id)
@@ -68,10 +74,12 @@ class RetryCases(CounterTestCase):
         self.cluster.stop(self.follower.node_id)
         self.cluster.error(proposing, zc.OutcomeUnknown, 0.1)
 
+    @pytest.mark.slow
     def test_command_that_was_never_sent_has_a_definite_failure(self) -> None:
         self.cluster.isolate(self.leader)
         self.assertFalse(self.cluster.error(self.leader.propose(self.add([1]), timeout=0.1)).may_have_happened)
 
+    @pytest.mark.slow
     def test_command_outlasts_an_outage_and_later_changes_of_the_callers_object(self) -> None:
         self.kill(self.leader.node_id)
         self.kill(self.other.node_id)
@@ -83,6 +91,7 @@ class RetryCases(CounterTestCase):
         self.restart(self.other.node_id)
         self.assertEqual(self.cluster.result(proposing), 1)
 
+    @pytest.mark.slow
     def test_many_commands_are_each_applied_once_and_in_order_although_the_leader_dies(self) -> None:
         last = self.other.metrics().last.index
         many = [self.follower.propose(self.add([1]), timeout=30) for _ in range(600)]
@@ -92,6 +101,7 @@ class RetryCases(CounterTestCase):
 
 
 class ExpiredSessionCases(CounterTestCase):
+    @pytest.mark.slow
     def test_command_is_applied_once_if_its_session_expires_between_two_attempts(self) -> None:
         """The cluster cannot recognise the command in a new session, so the node has to give up."""
         leader = self.start(self.application, 1, 2, 3, max_sessions=1)

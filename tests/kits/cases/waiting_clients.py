@@ -10,6 +10,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.web.resource import Resource
 
@@ -82,6 +83,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.clients.add(Principal(name, dict.fromkeys(rights, (b"",))), str(path))
         return path
 
+    @pytest.mark.slow
     def test_wait_outlasts_the_timeout_of_the_client_with_one_evaluation_and_two_connections(self) -> None:
         waiting = self.wait(self.make(timeout=1))
         self.cluster.run(62, step=0.05)
@@ -90,6 +92,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.put("job")
         self.assertEqual(self.cluster.result(waiting, 0.2), ["job"])
 
+    @pytest.mark.slow
     def test_timeout_ends_the_wait_and_the_member_stays_in_use(self) -> None:
         client = self.make()
         for timeout in (0.2, 5.2, 5.4, 12):
@@ -115,6 +118,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.put("new")
         self.assertEqual(self.cluster.result(waiting, 0.2), ["new"])
 
+    @pytest.mark.slow
     def test_wait_leaves_a_member_that_is_cut_off_or_falls_silent_meanwhile(self) -> None:
         first, second = self.make(), self.make()
         for each in (first, second):  # a client's very first call allows a longer silence
@@ -130,6 +134,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.put("b")
         self.assertEqual(self.cluster.result(waiting, 8.5), ["b"])
 
+    @pytest.mark.slow
     def test_first_wait_of_a_client_that_was_given_one_address_survives_that_member(self) -> None:
         waiting = self.wait(self.make(discover=True))
         self.cluster.crash(self.home.node_id)
@@ -137,6 +142,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.put("job")
         self.assertEqual(self.cluster.result(waiting, 1), ["job"])
 
+    @pytest.mark.slow
     def test_wait_goes_on_through_an_outage_and_logs_it_once(self) -> None:
         lines, waiting = log_lines(self), self.wait()
         self.frozen = {1, 2, 3}
@@ -151,6 +157,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         error = self.cluster.error(self.make().wait_until(self.calls.matching(), timeout=4), zc.DeadlineExceeded, 4.1)
         self.assertIsInstance(error.__cause__, ClusterUnreachable)
 
+    @pytest.mark.slow
     def test_many_waits_hold_up_no_other_call_of_their_client(self) -> None:
         client = self.make()
         waits = [client.wait_until(self.calls.matching()) for _ in range(300)]
@@ -158,6 +165,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.cluster.result(client.propose(self.calls.put(["job"])), 0.5)
         self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 300)
 
+    @pytest.mark.slow
     def test_waits_count_as_watches_and_leave_slots_for_other_calls(self) -> None:
         self.limits = SiteLimits(connections=24, reserved=8)
         client = self.make()
@@ -166,6 +174,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.cluster.result(client.propose(self.calls.put(["job"])), 0.5)
         self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 14)
 
+    @pytest.mark.slow
     def test_many_live_queries_of_a_client_share_two_connections(self) -> None:
         client = self.make()
         followers = [Follower(client.watch(self.calls.matching(f"{number}."))) for number in range(600)]
@@ -177,6 +186,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
             each.cancel()
         self.cluster.until(lambda: self.waiters() == 0, 0.5)
 
+    @pytest.mark.slow
     def test_waits_beyond_the_limits_are_logged_and_go_on_when_there_is_room(self) -> None:
         for limit in ("_MAX_CLIENT_WAITS", "_MAX_WAITS"):
             with self.subTest(limit), patch.object(_live_queries, limit, 3):  # one is for the set
@@ -189,6 +199,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
                 self.assertEqual([self.cluster.result(each) for each in waits], [["job"]] * 4)
                 self.cluster.run(21)
 
+    @pytest.mark.slow
     def test_wait_counts_by_the_memory_of_its_decoded_arguments_until_it_ends(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_WAITS", 500)
         client = self.make()
@@ -215,6 +226,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         error = self.cluster.error(client.wait_until(self.calls.matching(), timeout=10), zc.DeadlineExceeded, 11)
         self.assertIsInstance(error.__cause__, zc.ConsensusError)
 
+    @pytest.mark.slow
     def test_results_that_a_client_does_not_collect_are_limited_and_none_is_lost(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_BYTES", 10_000)
         client = self.make()
@@ -227,12 +239,14 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.frozen = set()
         self.assertEqual([self.cluster.result(each) for each in waits], [[job]] * 10)
 
+    @pytest.mark.slow
     def test_waits_of_a_client_that_has_vanished_end(self) -> None:
         _ = self.wait().addErrback(lambda _: None)
         self.frozen = {1, 2, 3}
         self.cluster.run(21, step=0.1)
         self.assertEqual(self.waiters(), 0)
 
+    @pytest.mark.slow
     def test_clients_that_discover_the_members_spread_over_them(self) -> None:
         for _ in range(20):
             _ = self.wait(self.make(discover=True)).addErrback(lambda _: None)
@@ -242,6 +256,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         """Send each request to the next of some members, whatever its address."""
         self.patch(Caller, "call", lambda caller, _, *rest: CALL(caller, f"http://client{next(members)}:8000", *rest))
 
+    @pytest.mark.slow
     def test_watches_get_every_result_soon_behind_any_balancer(self) -> None:
         lines = log_lines(self)
         for order in ([1, 2, 3], [1, 2], Random(1).choices([1, 2, 3], k=99)):
@@ -266,6 +281,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.cluster.run(0.3)
         self.assertEqual(follower.results, [[], ["job"]])
 
+    @pytest.mark.slow
     def test_sets_that_a_client_has_left_behind_a_balancer_do_not_use_up_its_room_for_results(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_BYTES", 1000)
         self.balance(cycle([1, 2, 3]))
@@ -276,6 +292,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         for _ in self.cluster.nodes:
             self.assertEqual(self.cluster.result(self.wait(client), 0.1), [job])
 
+    @pytest.mark.slow
     def test_result_does_not_go_back_when_a_balancer_chooses_a_member_that_is_behind(self) -> None:
         self.balance(cycle([1, 2, 3]))
         follower = Follower(self.make().watch(self.calls.matching()))
@@ -285,6 +302,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.cluster.run(25, step=0.05)
         self.assertEqual(follower.results, [[], ["job"]])
 
+    @pytest.mark.slow
     def test_many_waits_take_turns_behind_a_balancer_and_that_is_logged(self) -> None:
         self.patch(of_client, "_BALANCED_WAITS", 2)
         self.balance(cycle([1, 2, 3]))
@@ -295,6 +313,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.assertEqual([self.cluster.result(each, 1) for each in waiting], [["job"]] * 5)
         self.assertEqual(sum("only 2 wait at a time" in each for each in lines), 1)
 
+    @pytest.mark.slow
     def test_closing_ends_all_waits_that_take_turns(self) -> None:
         self.patch(of_client, "_BALANCED_WAITS", 2)
         self.balance(cycle([1, 2, 3]))
@@ -304,6 +323,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         for each in waiting:
             self.cluster.error(each, ClientClosed)
 
+    @pytest.mark.slow
     def test_address_that_moves_to_another_member_once_is_not_taken_for_a_balancer(self) -> None:
         self.balance(cycle([1]))
         client = self.make()
@@ -314,6 +334,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.assertEqual([self.cluster.result(each, 1) for each in waiting], [["job"]] * 8)
         self.assertLessEqual(len(self.connections), 4)
 
+    @pytest.mark.slow
     def test_cancelling_or_closing_ends_the_wait_at_the_node(self) -> None:
         client = self.make()
         first, second = self.wait(client), self.wait(client)
@@ -341,6 +362,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.patch(client._calls._live.driver, "loop", lambda: None)
         return client
 
+    @pytest.mark.slow
     def test_wait_of_a_thread_leaves_nothing_at_the_member_after_its_timeout_or_its_result(self) -> None:
         self.patch(_live_queries, "_MAX_CLIENT_WAITS", 2)  # for one set with one wait
         client = self.make_without_loop()
@@ -353,6 +375,7 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
         self.assertEqual(self.cluster.result(waiting, 0.2), ["job"])
         self.assertEqual(self.cluster.result(self.wait(client), 0.1), ["job"])
 
+    @pytest.mark.slow
     def test_error_of_the_query_ends_the_wait(self) -> None:
         for job, kind in (("closed", zc.DomainError), ("", zc.CallFailed)):
             self.put()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 
 import zlayer_consensus as zc
@@ -55,6 +56,7 @@ class WaitingCases(ApplicationTestCase):
             self.cluster.result(self.leader.check_writes())
         self.assertEqual(self.evaluations(), 1)
 
+    @pytest.mark.slow
     def test_member_that_is_cut_off_does_not_return_what_has_been_undone_before_the_call(self) -> None:
         self.propose(self.calls.put(["old"]))
         self.cluster.settle()
@@ -80,6 +82,7 @@ class WaitingCases(ApplicationTestCase):
         self.cluster.stop(self.follower.node_id)
         self.failureResultOf(waiting, zc.NodeStopped)
 
+    @pytest.mark.slow
     def test_evaluations_that_change_nothing_take_a_tenth_of_the_time_under_constant_writes(self) -> None:
         def take_time() -> None:
             self.cluster.clock.rightNow += 0.01
@@ -132,6 +135,7 @@ class WaitingCases(ApplicationTestCase):
         self.failureResultOf(waiting, CancelledError)
         self.assertTrue(evaluation.called)
 
+    @pytest.mark.slow
     def test_evaluation_in_a_thread_does_not_serve_a_caller_that_has_come_after_a_write_since_its_start(self) -> None:
         evaluations: list[Deferred[bytes]] = []
 

@@ -29,6 +29,7 @@ def test_constructor_refuses_a_single_string_instead_of_a_list_of_endpoints() ->
         blocking.KeyValueClient("127.0.0.1:1")
 
 
+@pytest.mark.slow
 def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: blocking.KeyValueClient) -> None:
     def count(_: int) -> None:
         with client.lock("counter") as lock:

@@ -13,6 +13,7 @@ from tests.kits.system import free_ports
 from zlayer_consensus import aio, blocking, errors, kv
 
 
+@pytest.mark.slow
 def test_local_clients_use_keys_watches_and_locks_of_the_store_without_a_listener(tmp_path: Path) -> None:
     async def main(node: blocking.Node) -> None:
         async with aio.LocalClient(node) as other, other.lock("report") as lock:

@@ -6,6 +6,7 @@ import sys
 from io import StringIO
 from unittest.mock import patch
 
+import pytest
 from click.shell_completion import ShellComplete
 
 from tests.kits.web.fake_cluster import ONE, TWO
@@ -67,6 +68,7 @@ class KeyCommandTests(RemoteTestCase):
         [shown] = self.run_json("history")
         self.assertEqual((shown["changes"], shown["size"]), (100_000, 256 << 20))
 
+    @pytest.mark.slow
     def test_shell_completion_offers_keys_and_member_ids(self) -> None:
         for key in ("colour", "color", "shape"):
             self.run_program("put", key, "")
@@ -126,6 +128,7 @@ class LeaseCommandTests(RemoteTestCase):
         self.run_program("get", "a", exit_code=1)
         self.assertEqual(self.run_json("lease", "list"), [])
 
+    @pytest.mark.slow
     def test_lease_ids_are_strings_in_json(self) -> None:
         """jq and JavaScript round numbers above 2**53."""
         [granted] = self.run_json("lease", "grant", 60)

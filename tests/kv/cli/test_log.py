@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.kits.cli import START_MS, CliTestCase, config, log_in, noop, records, segments, write
 from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus import kv
@@ -59,6 +61,7 @@ class DumpTests(CliTestCase):
             entry,
         )
 
+    @pytest.mark.slow
     def test_dump_masks_lease_commands_by_default_and_decodes_them_on_request(self) -> None:
         compare = tuple(Compare(b"key", target, Comparison.EQUAL, 7) for target in (Target.LEASE, Target.VERSION))
         nested = Txn(compare, (Txn(success=(Put(b"key", b"secret", lease=7),)),))

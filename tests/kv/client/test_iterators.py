@@ -10,6 +10,7 @@ from zlayer_consensus.errors import ClientClosed
 from zlayer_consensus.testing import Cluster
 
 
+@pytest.mark.slow
 def test_iterators_of_the_store_raise_after_a_cancelled_wait() -> None:
     with Cluster(kv.APPLICATION, 1) as cluster:
         client = kv.LocalClient(cluster.node())

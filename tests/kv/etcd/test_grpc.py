@@ -84,6 +84,7 @@ class KeyTests(GrpcTestCase):
         for number in range(count):
             self.put(f"k{number}", b"%d" % number * size)
 
+    @pytest.mark.slow
     def test_large_range_is_streamed_at_one_revision_in_bounded_memory(self) -> None:
         self.fill(8, 600_000)
         self.client.opens_windows = False
@@ -100,6 +101,7 @@ class KeyTests(GrpcTestCase):
         self.assertEqual((response["header"]["revision"], response["count"], "more" in response), (9, 8, False))
         self.assertTrue([kv["value"] for kv in response["kvs"]] == [b"%d" % number * 600_000 for number in range(8)])
 
+    @pytest.mark.slow
     def test_range_that_is_compacted_while_it_is_streamed_fails(self) -> None:
         self.fill(4, 600_000)
         self.client.opens_windows = False
@@ -182,6 +184,7 @@ class HealthTests(GrpcTestCase):
 
 
 class LeaseTests(GrpcTestCase):
+    @pytest.mark.slow
     def test_keepalives_are_concurrent_and_all_answered_before_the_call_ends(self) -> None:
         rpc, lease = RPCS["LeaseKeepAlive"], self.rpc("LeaseGrant", TTL=60)["ID"]
         call, started = self.client.call(rpc.path, end=False), self.cluster.clock.seconds()
@@ -213,6 +216,7 @@ class WatchTests(GrpcTestCase):
         self.put("a")
         self.assertEqual([(each["watch_id"], len(each["events"])) for each in self.exchange(stream)], [(2, 1)])
 
+    @pytest.mark.slow
     def test_cancelled_watch_sends_no_further_events(self) -> None:
         for _ in range(3):
             self.put("a", b"x" * 1_100_000)
@@ -236,6 +240,7 @@ class WatchTests(GrpcTestCase):
         self.wait(0.1)
         self.assertLess(max(trace.size for trace in tracemalloc.take_snapshot().traces), 1_000_000)
 
+    @pytest.mark.slow
     def test_progress_is_reported_only_when_every_watch_has_caught_up(self) -> None:
         revision = max(self.put("a", b"x" * 1_100_000) for _ in range(3))
         stream = self.open_stream()
@@ -253,6 +258,7 @@ class WatchTests(GrpcTestCase):
         self.wait(10)
         self.assertEqual(self.exchange(stream), [{"revision": revision, "watch_id": 1}] * 2)
 
+    @pytest.mark.slow
     def test_cancelling_many_compacted_watches_keeps_another_watch_open(self) -> None:
         self.put("a")
         revision = self.put("a")
@@ -338,6 +344,7 @@ class RightsTests(GrpcTestCase):
         members = [{"clientURLs": [f"http://client{each}:8000"]} for each in (1, 2, 3)]
         self.assertEqual(self.rpc("MemberList"), {"header": {}, "members": members})
 
+    @pytest.mark.slow
     def test_token_from_authenticate_gives_the_rights_of_its_client(self) -> None:
         disabled = self.finish(self.start("Authenticate", name="alice", password="x"))
         self.assertEqual(disabled, (9, "etcdserver: authentication is not enabled"))

@@ -145,6 +145,7 @@ class CallTests(Http2TestCase):
         self.assertEqual(self.client.call("/t/Echo", headers={":method": "GET"}).headers[b":status"], b"415")
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_call_with_too_much_metadata_fails_alone(self) -> None:
         chat = self.client.call("/t/Chat", b"", end=False)
         for size, code in ((6000, 0), (12_000, 8), (10, 0)):
@@ -225,6 +226,7 @@ class CallTests(Http2TestCase):
 
 
 class FlowControlTests(Http2TestCase):
+    @pytest.mark.slow
     def test_large_message_is_produced_as_the_client_reads(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Large", b"")
@@ -246,6 +248,7 @@ class FlowControlTests(Http2TestCase):
         self.client.pump()
         self.assertEqual(len(call.messages), 3)
 
+    @pytest.mark.slow
     def test_response_is_held_back_while_the_transport_is_paused(self) -> None:
         self.client.transport.producer.pauseProducing()
         call = self.client.call("/t/Echo", b"waits")
@@ -254,6 +257,7 @@ class FlowControlTests(Http2TestCase):
         self.client.pump()
         self.assertEqual((call.messages, call.status), ([b"waits"], 0))
 
+    @pytest.mark.slow
     def test_tiny_window_updates_do_not_extend_the_response_deadline(self) -> None:
         self.client.opens_windows = False
         call = self.client.call("/t/Echo", bytes(100_000))
@@ -264,6 +268,7 @@ class FlowControlTests(Http2TestCase):
         self.assertEqual((call.status, call.message), (4, "the client reads the response too slowly"))
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_response_of_a_cancelled_call_is_freed_without_the_garbage_collector(self) -> None:
         """The response of a cancelled call no longer counts towards the memory limit, so it must be freed at once."""
         gc.disable()
@@ -284,11 +289,13 @@ class FlowControlTests(Http2TestCase):
         client.transport = client.protocol = None
         self.assertIsNone(transport())
 
+    @pytest.mark.slow
     def test_server_buffers_at_most_one_window_for_a_method_that_does_not_read(self) -> None:
         call = self.client.call("/t/Wait", end=False)
         call.send_raw(framed(bytes(1000)) * 2000)
         self.assertLessEqual(self.site.admission.kept, 256 << 10)
 
+    @pytest.mark.slow
     def test_oldest_calls_are_aborted_at_the_memory_limit(self) -> None:
         self.site.admission.memory = 1 << 20
         self.client.opens_windows = False
@@ -312,6 +319,7 @@ class AdmissionTests(Http2TestCase):
         self.client.hang_up()
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_connection_with_an_idle_watch_is_not_evicted(self) -> None:
         self.client.call("/t/Chat", b"", end=False)
         idle = self.connect()
@@ -383,6 +391,7 @@ class GoAwayTests(Http2TestCase):
         self.assertEqual((self.connect().is_connected, self.site.sent), (False, 0))
         self.assertEqual(self.logged("Refused the gRPC client 127.0.0.1: the node is recovering"), 1)
 
+    @pytest.mark.slow
     def test_drain_finishes_within_three_seconds_even_if_a_call_hangs(self) -> None:
         self.client.call("/t/Wait", b"")
         self.cluster.result(Deferred.fromCoroutine(self.site.drain()), seconds=3)
@@ -393,12 +402,14 @@ class GoAwayTests(Http2TestCase):
         self.assertEqual(call.status, 14)
         self.assertTrue(call.message.startswith("this node cannot continue"))
 
+    @pytest.mark.slow
     def test_election_does_not_disconnect_clients(self) -> None:
         chat = self.client.call("/t/Chat", end=False)
         self.cluster.crash(self.lead.node_id)
         self.run_for(20)
         self.assertEqual((self.client.goaway, chat.status), (None, None))
 
+    @pytest.mark.slow
     def test_isolated_node_disconnects_and_refuses_clients_until_it_is_ready(self) -> None:
         chat = self.client.call("/t/Chat", end=False)
         self.cluster.isolate(self.node)
@@ -452,11 +463,13 @@ class FloodTests(Http2TestCase):
         self.client.hang_up()
         self.assert_nothing_is_held()
 
+    @pytest.mark.slow
     def test_rapid_reset_attack_closes_the_connection(self) -> None:
         self.assert_flood_is_stopped(
             each for id_ in count(1, 2) for each in (headers_frame(id_), frame.RstStreamFrame(id_, 8))
         )
 
+    @pytest.mark.slow
     def test_made_you_reset_attack_closes_the_connection(self) -> None:
         """In the MadeYouReset attack, the client overflows each stream's window to make the server reset it."""
         overflow = (1 << 31) - 1
@@ -474,6 +487,7 @@ class FloodTests(Http2TestCase):
         calls = [self.client.call("/t/Public", end=False) for _ in range(33)]
         self.assertEqual([call.reset_code for call in calls], [None] * 32 + [ErrorCodes.REFUSED_STREAM])
 
+    @pytest.mark.slow
     def test_continuation_flood_closes_the_connection(self) -> None:
         self.assert_flood_is_stopped(
             [frame.HeadersFrame(1), *[frame.ContinuationFrame(1, b"\x82" * 4000)] * 10], max_frames=6
@@ -513,6 +527,7 @@ class FloodTests(Http2TestCase):
     def test_flood_of_empty_data_frames_closes_the_connection(self) -> None:
         self.assert_flood_is_stopped(frame.DataFrame(1) if each else headers_frame(1) for each in count())
 
+    @pytest.mark.slow
     def test_flood_of_tiny_window_updates_closes_the_connection(self) -> None:
         self.client.opens_windows = False
         self.client.h2.increment_flow_control_window(1 << 30)
@@ -531,6 +546,7 @@ class FloodTests(Http2TestCase):
         self.client.protocol.dataReceived(frame.DataFrame(call.stream_id, framed(b"id")).serialize() * 1200)
         self.assertFalse(self.client.transport.disconnecting)
 
+    @pytest.mark.slow
     def test_ping_and_window_update_per_call_are_not_treated_as_a_flood(self) -> None:
         self.client.protocol.dataReceived(frame.PingFrame(0).serialize() * 1000)
         for _ in range(100):

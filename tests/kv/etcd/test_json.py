@@ -31,6 +31,7 @@ def without_header(value: dict[str, Any]) -> dict[str, Any]:
 
 
 class KeyTests(EtcdCase):
+    @pytest.mark.slow
     def test_put_range_and_delete_respond_in_etcd_format(self) -> None:
         first, second = str(self.put("a", "1")), str(self.put("a", "2"))
         kv = {"key": "YQ==", "create_revision": first, "mod_revision": second, "version": "2", "value": "Mg=="}
@@ -49,6 +50,7 @@ class KeyTests(EtcdCase):
         for path in ("kv/deleterange", "kv/range"):
             self.assertEqual(without_header(self.call(path, {"key": "YQ=="})), {})
 
+    @pytest.mark.slow
     def test_value_of_1536_kib_is_accepted_and_larger_ones_are_refused(self) -> None:
         key, value = "k" * MAX_KEY_BYTES, bytes(3 << 19)
         self.put(key, value)
@@ -69,6 +71,7 @@ class KeyTests(EtcdCase):
         self.assertEqual(without_header(response), {"responses": [nested]})
         self.assertEqual(without_header(self.call("kv/txn", txn)), {"succeeded": True})
 
+    @pytest.mark.slow
     def test_large_range_is_streamed(self) -> None:
         for number in range(5):
             self.put(f"k{number}", bytes(600_000))
@@ -99,6 +102,7 @@ class KeyTests(EtcdCase):
         self.cluster.run(60, step=0.1)
         self.assertEqual([(wire.aborted, len(wire.chunks)) for wire in (stalled, compacted)], [(True, 1)] * 2)
 
+    @pytest.mark.slow
     def test_range_accepts_the_sort_options_and_field_spellings_that_etcd_accepts(self) -> None:
         for key, value in ("a3", "b1", "c2"):
             self.put(key, value)
@@ -232,6 +236,7 @@ class LeaseTests(EtcdCase):
         self.assertEqual((wire.status, wire.json["code"]), (404, "lease_not_found"))
         self.assertIsInstance(wire.json["attributes"]["lease"], str)
 
+    @pytest.mark.slow
     def test_maximum_number_of_leases_is_listed(self) -> None:
         ids = list(range(1, MAX_LEASES + 1))
         self.patch(self.node.machine.store.leases, "ids", ids.copy)
@@ -240,6 +245,7 @@ class LeaseTests(EtcdCase):
 
 
 class WatchTests(EtcdCase):
+    @pytest.mark.slow
     def test_watch_sends_created_put_and_delete_messages(self) -> None:
         first = self.put("a/x", "1")
         wire = self.watch("a/", range_end=b64("a0"), start_revision=first, prev_kv=True, watch_id=7)
@@ -269,6 +275,7 @@ class WatchTests(EtcdCase):
         self.cluster.until(lambda: len(wire.chunks) == 2)
         self.assertEqual(wire.messages[1]["result"]["events"][0]["kv"]["value"], b64(bytes(3 << 19)))
 
+    @pytest.mark.slow
     def test_watch_pauses_while_the_client_does_not_read(self) -> None:
         """A client that resumes reading gets every event, or learns that the events were compacted."""
         early, late = wires = self.watch("a"), self.watch("a")
@@ -295,6 +302,7 @@ class WatchTests(EtcdCase):
         [message] = wire.messages
         self.assertEqual([message["result"][name] for name in ("watch_id", "created", "canceled")], ["-1", True, True])
 
+    @pytest.mark.slow
     def test_watch_reports_progress_until_the_node_is_isolated(self) -> None:
         wire = self.watch("a", NATIVE, progress_seconds=0.5, filters=["NOPUT"])
         revision = self.put("a")
@@ -378,6 +386,7 @@ class SeveralWatchesTests(EtcdCase):
 
 
 class MemoryTests(EtcdCase):
+    @pytest.mark.slow
     def test_closed_watch_is_freed_despite_gc_freeze(self) -> None:
         """The garbage collector skips frozen objects, so a reference cycle would keep the connection in memory."""
         request = b'POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: 21\r\n\r\n{"create_request":{}}'
@@ -440,6 +449,7 @@ class WatchLimitTests(EtcdCase):
 
 
 class StaleNodeTests(EtcdCase):
+    @pytest.mark.slow
     def test_serializable_read_reports_the_old_term_until_the_node_has_caught_up(self) -> None:
         """Patroni would trust stale data with a new term, and demote the primary that was elected in the meantime."""
         cluster, old_term = self.cluster, self.node.term
@@ -488,6 +498,7 @@ class RightsTests(EtcdCase):
         self.assertEqual(wire.status, status)
         self.assertIn(f'"etcdserver: {text}"', json.dumps(wire.json))
 
+    @pytest.mark.slow
     def test_authenticate_returns_a_token_that_works_on_every_node(self) -> None:
         token = self.call("auth/authenticate", {"name": "alice", "password": "alice" * 8})["token"]
         for node in self.cluster.nodes.values():
@@ -517,6 +528,7 @@ class RightsTests(EtcdCase):
             self.assert_refused(self.request("kv/txn", txn, self.alice), 403, "permission denied")
         self.assertTrue(any("403: the client alice may not read these keys" in line for line in lines), lines)
 
+    @pytest.mark.slow
     def test_use_of_a_lease_of_another_client_is_denied(self) -> None:
         lease = {"ID": self.call("lease/grant", {"TTL": 60}, self.alice)["ID"]}
         self.call("kv/put", {"key": b64("alice"), "lease": lease["ID"]}, self.alice)
@@ -537,6 +549,7 @@ class RightsTests(EtcdCase):
         self.clients.refresh()
         self.assertEqual([wire.aborted for wire in wires], [True, False])
 
+    @pytest.mark.slow
     def test_watches_of_a_revoked_token_are_aborted_in_batches_and_logged_once(self) -> None:
         wires = [self.watch("alice", self.alice) for _ in range(ABORTS_PER_TURN + 2)]
         other, lines = self.watch("bob", self.bob), log_lines(self)
@@ -549,6 +562,7 @@ class RightsTests(EtcdCase):
         [line] = [line for line in lines if "Abort" in line]
         self.assertIn(f"{ABORTS_PER_TURN + 2} open requests of client alice", line)
 
+    @pytest.mark.slow
     def test_watch_of_a_revoked_token_gets_no_events_before_it_is_aborted(self) -> None:
         self.patch(_access, "abort_all", lambda *_arguments: None)  # thousands of others are aborted first
         wire, writer = self.watch("alice", self.alice), self.add("alic")
@@ -570,6 +584,7 @@ class RightsTests(EtcdCase):
 
 
 class ClusterInformationTests(EtcdCase):
+    @pytest.mark.slow
     def test_version_endpoint_ignores_a_request_body(self) -> None:
         """Patroni sends a body with its GET request, and does not start without the version."""
         wire = Wire(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.internet import reactor
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
@@ -13,6 +14,7 @@ from zlayer_consensus.kv import KeyValueClient, Put
 class FailoverTests(ProcessesTestCase):
     application = "kv"
 
+    @pytest.mark.slow
     async def test_lock_and_watch_survive_a_killed_leader(self) -> None:
         cluster = self.new_cluster()
         cluster.start(3)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.kv.kv_model import Replica, ServiceTestCase
@@ -107,6 +108,7 @@ class LeaseClusterTests(ServiceTestCase):
         self.execute(Put(b"%d" % lease, b"value", lease))
         return now
 
+    @pytest.mark.slow
     def test_lease_expires_on_time_in_an_idle_cluster(self) -> None:
         self.start(3)
         started = self.grant_with_key(3)
@@ -115,6 +117,7 @@ class LeaseClusterTests(ServiceTestCase):
         self.assertEqual([self.keys(at) for at in (1, 2, 3)], [[], [], []])
         self.assertEqual(self.execute(KeepAlive(1), at=self.follower()).ttl, -1)
 
+    @pytest.mark.slow
     def test_partitioned_old_leader_does_not_expire_a_lease_that_is_renewed_at_the_new_leader(self) -> None:
         self.start(3)
         self.grant_with_key(4)
@@ -130,6 +133,7 @@ class LeaseClusterTests(ServiceTestCase):
         self.cluster.advance(5)
         self.assertEqual(self.keys(), [])
 
+    @pytest.mark.slow
     def test_lease_expires_even_if_the_cluster_restarts_more_often_than_its_ttl(self) -> None:
         self.start(3)
         self.grant_with_key(6)

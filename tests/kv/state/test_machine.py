@@ -241,6 +241,7 @@ class TxnTests(MachineTestCase):
         self.apply(Txn((), (most,)))
         self.assertEqual(len(self.machine), 1)
 
+    @pytest.mark.slow
     def test_range_delete_of_very_long_keys_is_refused_above_max_visited_keys(self) -> None:
         """A delete on its own may normally remove more keys than that, but not if they have the maximum length."""
         for number in range(MAX_VISITED_KEYS + 1):
@@ -400,6 +401,7 @@ class RestoreTests(MachineTestCase):
     def test_machine_provides_the_state_machine_interface(self) -> None:
         self.assertTrue(verifyObject(IStateMachine, self.machine))
 
+    @pytest.mark.slow
     def test_state_replaced_by_a_snapshot_is_freed_gradually(self) -> None:
         """Freeing a large state at once would block the reactor, so each command frees a part."""
         for number in range(5000):

@@ -309,6 +309,7 @@ def keys_of(block: bytes) -> Iterator[bytes]:
 
 
 class SnapshotTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_snapshot_contains_the_state_as_of_the_revision_at_which_it_started(self) -> None:
         """Changes that are applied or rolled back while the snapshot is read do not affect it."""
         for seed in range(30):
@@ -333,6 +334,7 @@ class SnapshotTests(SynchronousTestCase):
                 self.assertEqual(content(copy._store, past), model.states[past])
             self.assertEqual(content(work.store), model.now)
 
+    @pytest.mark.slow
     def test_snapshot_ignores_changes_between_chunks_and_stays_sorted(self) -> None:
         """Keys are changed, created and deleted before, at and after the snapshot's current position."""
         machine = KeyValueMachine(history_changes=10)
@@ -431,6 +433,7 @@ class DamagedSnapshotTests(SynchronousTestCase):
             damaged = block[:at] + bytes([block[at] ^ 1]) + block[at + 1 :]
             self.assertRaises(ValueError, self.load, [self.chunks[0], damaged, *self.chunks[2:]])
 
+    @pytest.mark.slow
     def test_snapshot_with_truncated_block_is_refused(self) -> None:
         for number, block in enumerate(self.chunks):
             for size in range(1, len(block)):

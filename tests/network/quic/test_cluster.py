@@ -69,11 +69,13 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
             await deferLater(clock, 0.02)
         return services
 
+    @pytest.mark.slow
     async def test_cluster_connects_over_quic_and_frees_udp_port_at_stop(self) -> None:
         await gatherResults([service.stopService() for service in await self.connected()])
         with socket.socket(type=socket.SOCK_DGRAM) as free:
             free.bind(("127.0.0.1", self.ports[0]))
 
+    @pytest.mark.slow
     async def test_quic_connection_is_closed_before_disconnect_is_reported(self) -> None:
         """A dead leader's last datagram may arrive after its TCP connections closed, and prevent a fast failover."""
         self.patch(QuicNetwork, "_tcp_ended", lambda *_: None)  # a dead process closes nothing over UDP

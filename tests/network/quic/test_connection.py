@@ -127,10 +127,12 @@ class BusyLoopTests(SimulatedCase):
         self.successResultOf(call)
         return counts
 
+    @pytest.mark.slow
     def test_backlog_is_sent_in_several_bursts_in_each_turn(self) -> None:
         """With one burst for each peer, a member that lags would get entries no faster than the others."""
         self.assertGreater(max(self.sent_in_each_turn(0.01)), 4 * self.BURST)
 
+    @pytest.mark.slow
     def test_backlog_does_not_hold_the_event_loop_for_more_than_eight_bursts(self) -> None:
         self.assertLessEqual(max(self.sent_in_each_turn(0.002)), 8 * self.BURST)
 

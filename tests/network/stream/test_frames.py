@@ -1,5 +1,6 @@
 """Received bytes are parsed into frames, however they are split."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import SynchronousTestCase
@@ -43,6 +44,7 @@ class FrameReaderTests(SynchronousTestCase):
         reader.feed(data)
         return list(iter(reader.next, None))
 
+    @pytest.mark.slow
     @given(st.lists(frames, max_size=8), st.lists(st.integers(0, 900), max_size=8))
     def test_frames_are_parsed_however_data_is_split(self, sent: list[Frame], cuts: list[int]) -> None:
         data = b"".join(map(encoded, sent))
@@ -52,6 +54,7 @@ class FrameReaderTests(SynchronousTestCase):
             at = max(at, min(cut, len(data)))
         self.assertEqual((found, reader.buffered), (sent, 0))
 
+    @pytest.mark.slow
     @given(st.lists(frames, max_size=8), st.integers(0, 3))
     def test_frames_are_kept_until_they_are_read(self, sent: list[Frame], taken: int) -> None:
         """More data may arrive before all frames have been read."""

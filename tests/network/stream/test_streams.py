@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -184,6 +185,7 @@ class CallTests(StreamTestCase):
         self.failureResultOf(call, InvalidMessage)
         self.assertEqual(len(self.node.arrived), 3)
 
+    @pytest.mark.slow
     def test_request_that_is_too_large_is_not_sent(self) -> None:
         entry = Entry.make(1, 5, EntryKind.COMMAND, bytes(18 << 20))
         self.failureResultOf(self.call(AppendRequest(5, 1, 0, NO_LOG, (entry,), 0)), InvalidMessage)

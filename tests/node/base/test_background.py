@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, failing_tasks, log_lines, parts
 from zlayer_consensus.errors import InvariantBroken, NodeStopped
 
@@ -37,6 +39,7 @@ class BackgroundTaskTests(NodeTestCase):
         self.cluster.run(3.0)
         self.assertRaises(NodeStopped, node.repeat, "counting", defect, 1.0)
 
+    @pytest.mark.slow
     def test_failed_background_coroutine_is_restarted(self) -> None:
         node = self.follower
         broken = self.patch(parts(node).self_check, "_check", defect)

@@ -73,6 +73,7 @@ class ProblemRegistryTests(NodeTestCase):
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
         self.assertEqual([line.split()[0] for line in self.lines], ["error", "critical", "error"])
 
+    @pytest.mark.slow
     def test_lasting_error_is_logged_every_ten_minutes_and_lasting_warning_less_often(self) -> None:
         self.found += [DetectedProblem(LEAK, "has a leak"), DetectedProblem(DRIP, "drips")]
         for _ in range(2):

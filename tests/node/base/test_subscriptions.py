@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from zope.interface import implementer
 
@@ -130,6 +131,7 @@ class SubscriptionTests(ReactingTestCase):
             self.assertEqual(self.cluster.states(), [{"n": 5}] * 3)
             unsubscribe()
 
+    @pytest.mark.slow
     def test_failing_subscriber_is_reported_and_does_not_affect_others(self) -> None:
         def faulty(change: Any) -> None:
             if change.result % 2:

@@ -80,6 +80,7 @@ def test_conversion_stops_at_the_limit_of_items(kind: Any, value: Any) -> None:
             convert(value)
 
 
+@pytest.mark.slow
 def test_fields_that_have_their_defaults_do_not_count() -> None:
     types = zc.declare_raft_types(response=list[Sparse])
     largest = [Sparse(corner=tuple([0] * 3))] * 65_535

@@ -177,6 +177,7 @@ class ClusterFaultTests(TimersTestCase):
         self.until_none_left()
         self.assertTrue(leader.is_leader)
 
+    @pytest.mark.slow
     def test_timers_are_paused_while_disks_are_full(self) -> None:
         leader = self.start_cluster()
         self.set("a", 2000)

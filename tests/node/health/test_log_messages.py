@@ -85,6 +85,7 @@ class QuorumTests(LogTestCase):
         self.assertLess(len(self.lines), 3 * 30, "the two other nodes log as much")
         self.assertEqual([line for line in self.lines if not line.startswith("debug") and "candidate" in line], [])
 
+    @pytest.mark.slow
     def test_every_node_logs_when_quorum_returns(self) -> None:
         for node in list(self.cluster.nodes.values()):
             self.cluster.isolate(node)
@@ -139,6 +140,7 @@ class QuorumTests(LogTestCase):
         self.cluster.run(20.0)
         self.assertEqual(self.logged("has had no quorum"), [])
 
+    @pytest.mark.slow
     def test_node_without_cluster_logs_no_loss_of_quorum(self) -> None:
         self.cluster.make(4)
         self.cluster.run(60.0)

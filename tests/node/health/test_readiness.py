@@ -37,6 +37,7 @@ class ReadinessTests(NodeTestCase):
         waiting.addErrback(lambda _: None).cancel()
         self.assertEqual(node.metrics().not_ready, "the node is not a member of a cluster yet")
 
+    @pytest.mark.slow
     def test_node_is_not_ready_until_it_has_caught_up(self) -> None:
         """A restarted node must have applied what the cluster committed while it was down, not only its own log."""
         victim = self.follower.node_id
@@ -99,6 +100,7 @@ class ReadinessTests(NodeTestCase):
         self.cluster.result(self.leader.add_learner(4, node.peer_address))
         self.cluster.result(node.wait.ready(timeout=5.0))
 
+    @pytest.mark.slow
     def test_learner_awaiting_promotion_is_not_ready_until_it_is_a_voter(self) -> None:
         """A learner does not count towards a quorum yet, so it is not safe to stop another voter."""
         self.fill()

@@ -100,6 +100,7 @@ class RemovedMemberTests(LostDataTestCase):
 
 
 class LostDataTests(LostDataTestCase):
+    @pytest.mark.slow
     def test_member_that_lost_its_data_waits_and_logs_what_to_do(self) -> None:
         """By default, an empty member is not replaced automatically, because its data may come back."""
         lines = log_lines(self)
@@ -346,6 +347,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         self.cluster.until(lambda: self.settled(*rest, one + GENERATION, two + GENERATION), 60.0)
         self.cluster.result(self.waiting)
 
+    @pytest.mark.slow
     def test_crashed_replacement_does_not_block_next_replacement(self) -> None:
         one, two = (node.node_id for node in self.cluster.followers()[:2])
         self.bootstrap(self.restart_empty(one))
@@ -365,6 +367,7 @@ class FiveMemberReplaceLostTests(ReplaceLostTestCase):
         self.assertEqual([n.metrics().leads for n in self.cluster.nodes.values()], [False] * len(self.ids))
         self.assertEqual({self.cluster.nodes[victim].metrics().last.index for victim in victims}, {0})
 
+    @pytest.mark.slow
     def test_next_leader_completes_interrupted_replacement(self) -> None:
         victim = self.follower.node_id
         self.bootstrap(self.restart_empty(victim))

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, log_lines, parts, propose_all
 from zlayer_consensus.errors import (
     InvalidMessage,
@@ -218,6 +220,7 @@ class MembershipTests(NodeTestCase):
         self.assertIsInstance(self.cluster.result(again.when_stopped()), NodeRemoved)
         self.assertNotIn("quorum", "".join(lines))
 
+    @pytest.mark.slow
     def test_learner_removed_while_isolated_stops_when_it_reconnects(self) -> None:
         node = self.learner()
         self.cluster.isolate(node)
@@ -229,6 +232,7 @@ class MembershipTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertIsInstance(self.cluster.result(stopped), NodeRemoved)
 
+    @pytest.mark.slow
     def test_learner_without_a_leader_keeps_running_if_it_was_not_removed(self) -> None:
         node = self.learner()
         self.cluster.crash(self.leader.node_id)

@@ -66,6 +66,7 @@ class MoveTestCase(SynchronousTestCase):
 class AllMovedTests(MoveTestCase):
     """Several or all members change their addresses at the same time."""
 
+    @pytest.mark.slow
     def test_cluster_recovers_after_all_members_change_address(self) -> None:
         """The members find each other through their configured lists, and the log is corrected once."""
         self.move_all("new1:7000", "new2:7000", "new3:7000")
@@ -83,6 +84,7 @@ class AllMovedTests(MoveTestCase):
         self.move_all("new1:7000", "new2:7000", "new3:7000")
         self.assertLess(self.cluster.clock.seconds() - started, 10.0)
 
+    @pytest.mark.slow
     def test_cluster_recovers_after_members_swap_addresses(self) -> None:
         """Another member responds at each recorded address, and must not be mistaken for the expected one."""
         self.move_all("node2:7000", "node1:7000", "node3:7000")
@@ -236,6 +238,7 @@ class OneMovedTests(MoveTestCase):
         self.cluster.run(30.0)
         self.assertEqual(self.cluster.leader().metrics().last, last)
 
+    @pytest.mark.slow
     def test_moved_member_is_found_if_member_lists_were_updated_beforehand(self) -> None:
         """The leader records the new address even if only one running follower has it in its configured list."""
         moved = self.victim()

@@ -7,6 +7,8 @@ from dataclasses import replace
 from random import Random
 from typing import Any
 
+import pytest
+
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, envelope_from, log_lines, parts
 from zlayer_consensus.errors import (
     DirectoryOutdated,
@@ -63,6 +65,7 @@ class RunIdTests(NodeTestCase):
         self.assert_works(*self.cluster.nodes.values())
         self.assertIs(original, self.cluster.nodes[self.victim])
 
+    @pytest.mark.slow
     def test_node_with_copied_directory_is_refused_and_stops_once_original_starts(self) -> None:
         copied = self.stop()
         impostor = self.cluster.make(9, copied.reopened())
@@ -91,6 +94,7 @@ class RunIdTests(NodeTestCase):
         cluster.result(original.propose(["add", "n", 1]))
         cluster.settle()
 
+    @pytest.mark.slow
     def test_follower_accepts_original_after_contact_from_node_with_copied_directory(self) -> None:
         """A follower confirms a run id at the member's recorded address, so a copy cannot lock the original out."""
         copied = self.stop()
@@ -106,6 +110,7 @@ class RunIdTests(NodeTestCase):
         self.cluster.run(20.0)
         self.assert_works(original, self.leader, other)
 
+    @pytest.mark.slow
     def test_run_id_from_sender_that_was_not_yet_known_as_member_is_ignored(self) -> None:
         """A lagging follower that kept a copy's run id would refuse the real member after catching up."""
         behind = self.cluster.nodes[self.victim]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -44,6 +45,7 @@ class LongOutageTests(NodeTestCase):
         self.cluster.run(20, step=0.1)
         return node
 
+    @pytest.mark.slow
     def test_every_call_succeeds_when_a_leader_returns_within_its_timeout(self) -> None:
         self.cluster.make(4)
         for name, call in CALLS.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from twisted.internet.defer import gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -30,6 +31,7 @@ class OlderSnapshotTests(SynchronousTestCase):
     def purged(self) -> int:
         return self.node.metrics().purged
 
+    @pytest.mark.slow
     def test_log_goes_back_to_its_start_and_then_to_the_older_snapshot_also_after_a_restart(self) -> None:
         self.start(DiskCluster(self))
         first = self.write_and_save()
@@ -41,6 +43,7 @@ class OlderSnapshotTests(SynchronousTestCase):
         self.write_and_save()
         self.assertEqual(self.purged, second)
 
+    @pytest.mark.slow
     def test_log_keeps_no_more_files_than_hold_snapshot_bytes_since_last(self) -> None:
         limit = 10 * SEGMENT
         self.start(cluster := DiskCluster(self, snapshot_policy="never", snapshot_bytes_since_last=limit))
@@ -58,6 +61,7 @@ class OlderSnapshotTests(SynchronousTestCase):
         self.start(NodeCluster(self))
         self.assertEqual(self.write_and_save() - DEFAULT, self.purged)
 
+    @pytest.mark.slow
     def test_disk_that_runs_short_gives_that_log_up_without_becoming_full(self) -> None:
         self.start(cluster := DiskCluster(self, low_space_bytes=200_000))
         saved, disk = self.write_and_save(8 * DEFAULT), cluster.disks[1]

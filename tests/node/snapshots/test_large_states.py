@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -46,6 +47,7 @@ class KeptLogTests(SynchronousTestCase):
         status = self.node.metrics()
         return int(status.last.index - status.purged)
 
+    @pytest.mark.slow
     def test_member_that_was_away_briefly_gets_entries_and_no_snapshot(self) -> None:
         lines = log_lines(self)
         self.start(ids=(1, 2, 3))
@@ -72,6 +74,7 @@ class KeptLogTests(SynchronousTestCase):
         self.start(max_in_snapshot_log_to_keep=0)
         self.assertEqual(self.write_and_save(50), 0)
 
+    @pytest.mark.slow
     def test_restarts_neither_shorten_the_log_nor_let_it_grow(self) -> None:
         self.start()
         self.write_and_save(150)
@@ -80,6 +83,7 @@ class KeptLogTests(SynchronousTestCase):
             self.node = self.cluster.make(1)
             self.assertIn(self.write_and_save(10), range(45, 65))
 
+    @pytest.mark.slow
     def test_member_that_has_installed_a_snapshot_builds_its_log_up_again(self) -> None:
         self.start(ids=(1, 2, 3))
         away = self.cluster.followers()[0].node_id
@@ -138,6 +142,7 @@ class StateMachineTests(SynchronousTestCase):
         self.successResultOf(snapshot)
         self.assertEqual([seen.index(each) for each in seen], [0, 1, 1, 3, 0])
 
+    @pytest.mark.slow
     def test_default_time_for_a_new_member_grows_with_the_snapshot(self) -> None:
         self.patch(_admin, "_CATCH_UP_BYTES_PER_SECOND", LARGE // 30)
         self.cluster.result(self.node.snapshot())

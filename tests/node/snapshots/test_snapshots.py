@@ -102,6 +102,7 @@ class SnapshotTests(NodeTestCase):
         self.assertEqual(away.machine.state, target.machine.state)
         self.assertEqual([], chunks)
 
+    @pytest.mark.slow
     def test_follower_behind_the_purged_log_catches_up_from_a_snapshot(self) -> None:
         """The follower receives the state and sessions, then the entries after the snapshot (H-60, H-65, J-32)."""
         node = self.follower

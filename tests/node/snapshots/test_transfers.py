@@ -134,6 +134,7 @@ class InterruptedTransferTests(TransferCase):
         self.isolate()
         self.cluster.run(seconds, step=0.1)
 
+    @pytest.mark.slow
     def test_snapshot_transfer_resumes_after_lost_connection(self) -> None:
         self.assert_resumes_after(lambda: self.lose_connection(20.0))
 
@@ -151,12 +152,15 @@ class InterruptedTransferTests(TransferCase):
         self.assertEqual(min(sent.start for sent in self.sent), 0)
         self.assertEqual(self.sent[-1].end, self.manifest(self.lead_id).size)
 
+    @pytest.mark.slow
     def test_snapshot_transfer_starts_over_after_receiver_restarts(self) -> None:
         self.starts_over_after_restart(orderly=True)
 
+    @pytest.mark.slow
     def test_snapshot_transfer_starts_over_after_receiver_is_killed(self) -> None:
         self.starts_over_after_restart(orderly=False)
 
+    @pytest.mark.slow
     def test_damaged_snapshot_part_is_sent_again_without_delay(self) -> None:
         self.cluster.network.heal()
         self.until_sent(0.6)
@@ -227,6 +231,7 @@ class PipelineTests(TransferCase):
         self.transfer((0.65, 0.65))
         self.assertEqual(self.most, CHUNK)
 
+    @pytest.mark.slow
     def test_sender_stops_pipelining_if_receiver_rejects_out_of_order_chunks(self) -> None:
         """An older receiver drops chunks that arrive early, so continuing to send them would waste bandwidth."""
         self.patch(parts(self.cluster.nodes[self.behind]).snapshot_receiver, "_is_early", lambda _chunk: False)
@@ -275,16 +280,19 @@ class LeaderChangeTests(TransferCase):
         self.assertEqual(installed, LogPosition(*self.manifest(new).point.last))
         self.assertEqual(parts(self.cluster.nodes[self.behind]).snapshot_senders._tasks, {})
 
+    @pytest.mark.slow
     def test_snapshot_transfer_starts_over_after_leadership_transfer(self) -> None:
         self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.assert_new_leader_sent_snapshot()
         self.assertEqual(parts(self.leader).snapshot_senders._tasks, {})
 
+    @pytest.mark.slow
     def test_snapshot_transfer_starts_over_after_leader_crash(self) -> None:
         self.cluster.crash(self.lead_id)
         self.cluster.until(lambda: self.other.is_leader)
         self.assert_new_leader_sent_snapshot()
 
+    @pytest.mark.slow
     def test_transfer_starts_over_after_leader_crash_and_receiver_restart(self) -> None:
         """The parts from the dead leader are deleted at the start, and the new leader sends its own snapshot."""
         self.cluster.crash(self.lead_id)

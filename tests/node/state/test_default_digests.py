@@ -58,6 +58,7 @@ class DigestCase(SynchronousTestCase):
 
 
 class DigestEntryTests(DigestCase):
+    @pytest.mark.slow
     def test_digest_entries_are_appended_after_a_change_but_not_while_idle(self) -> None:
         self.start_cluster()
         self.assertEqual(self.wait(25), 0)
@@ -117,6 +118,7 @@ class DigestEntryTests(DigestCase):
         self.assertEqual(self.wait(35), COMPARISON)
         self.assert_all_agree()
 
+    @pytest.mark.slow
     def test_snapshot_from_leader_replaces_wrong_state_and_clears_alarm(self) -> None:
         self.start_cluster(max_in_snapshot_log_to_keep=0)
         node = self.cluster.followers()[0]
@@ -156,6 +158,7 @@ class SlowDigestTests(DigestCase):
         self.wait(60)
         self.assert_all_agree()
 
+    @pytest.mark.slow
     def test_no_new_digest_is_requested_while_a_member_is_still_hashing(self) -> None:
         self.start_cluster()
         slow = self.cluster.followers()[0]
@@ -164,6 +167,7 @@ class SlowDigestTests(DigestCase):
         run_by_turns(self.cluster.clock, lambda: slow.machine.digests and not slow.machine.encoding)
         self.assertEqual(len(self.leader.machine.digests), 1)
 
+    @pytest.mark.slow
     def test_member_that_is_hashing_has_not_passed_that_entry_and_begins_no_second_digest(self) -> None:
         """This holds for a machine's own ``state_digest``, too."""
         self.lines, self.cluster = log_lines(self), NodeCluster(self)
@@ -206,6 +210,7 @@ class SlowDigestTests(DigestCase):
         # A hundred times the 0.3 s is 30 s, and the next request can take another interval of 10 s.
         self.assertTrue(gaps and all(30 < gap < 42 for gap in gaps), gaps)
 
+    @pytest.mark.slow
     def test_member_that_catches_up_skips_old_digest_requests(self) -> None:
         self.start_cluster(digest_interval=1.0)
         node = self.cluster.followers()[0]
@@ -252,10 +257,12 @@ class AlarmTests(DigestCase):
         self.wait()
         self.assertEqual(digest_of(self.leader).alarm, "")
 
+    @pytest.mark.slow
     def test_diverged_follower_raises_digest_alarm(self) -> None:
         self.start_cluster()
         self.check_alarm(self.cluster.followers()[0])
 
+    @pytest.mark.slow
     def test_diverged_leader_raises_digest_alarm(self) -> None:
         self.start_cluster()
         self.check_alarm(self.leader)
@@ -381,6 +388,7 @@ class UpgradeTests(UpgradeTestCase):
         self.replace(1, GUARDED)
         self.cluster.until(lambda: self.versions() == {2}, seconds=3)
 
+    @pytest.mark.slow
     def test_single_node_can_roll_back_if_new_version_fails_in_long_replay(self) -> None:
         def fail_late(state: Count, step: int) -> None:
             cluster.clock.rightNow += 0.002
@@ -411,6 +419,7 @@ class UpgradeTests(UpgradeTestCase):
         self.assertEqual(self.alarm_after(25), "")
         self.assertEqual(self.cluster.states(), [Count(1)] * 3)
 
+    @pytest.mark.slow
     def test_diverged_states_raise_alarm_and_block_the_upgrade(self) -> None:
         self.diverge(digest_interval=3600)
         self.assertTrue(self.alarm_after(5))

@@ -311,6 +311,7 @@ class KeptDigestsTests(DigestCase):
         reply: Any = self.cluster.result(node.raft_service.handle(envelope_from(self.leader, node), DigestRequest()))
         return [each.index for each in reply.digests]
 
+    @pytest.mark.slow
     def test_diverged_member_keeps_running_if_a_snapshot_has_replaced_its_state(self) -> None:
         node, other = self.cluster.followers()
         self.cluster.network.link(node.peer_address, other.peer_address).cut = True
@@ -383,6 +384,7 @@ class AfterSnapshotTests(DigestCase):
         "digest_interval": 0.025,
     }
 
+    @pytest.mark.slow
     def test_member_that_installs_a_snapshot_is_not_sent_another_for_the_sake_of_a_digest(self) -> None:
         """It has no digest yet. An entry that asks for one too early is purged, and the same happens again."""
         node = self.follower

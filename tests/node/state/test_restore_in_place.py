@@ -88,6 +88,7 @@ class RestoreInPlaceTests(NodeTestCase):
             self.let_through(1)
             self.cluster.run(0.01)
 
+    @pytest.mark.slow
     def test_reads_wait_until_restore_is_complete(self) -> None:
         """The old state is gone and the new one is incomplete, so even stale reads have to wait."""
         known = self.node.metrics().last_applied

@@ -7,6 +7,7 @@ import sys
 import weakref
 from typing import Any
 
+import pytest
 from twisted.internet.defer import maybeDeferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -133,6 +134,7 @@ class BeforeTheRiseTests(MigrationTestCase):
         self.assertEqual(self.propose(1, old.Allocate("emil")), old.Lease("ip2", "emil"))
         self.assert_states_agree(old.State)
 
+    @pytest.mark.slow
     def test_timers_fire_on_both_sides_of_the_rise(self) -> None:
         self.propose(1, new.Allocate("dora", 1000))
         self.propose(1, new.Allocate("emil", 20_000))
@@ -167,6 +169,7 @@ class RiseTests(MigrationTestCase):
         self.replace(2, new.application)
         self.assert_states_agree(new.State)
 
+    @pytest.mark.slow
     def test_learners_load_snapshots_of_the_leader_from_both_sides_of_the_rise(self) -> None:
         def add_learner(node_id: int) -> None:
             leader = self.cluster.leader()
@@ -181,6 +184,7 @@ class RiseTests(MigrationTestCase):
         add_learner(5)
         self.assert_states_agree(new.State)
 
+    @pytest.mark.slow
     def test_member_with_the_old_state_loads_a_snapshot_from_after_the_rise(self) -> None:
         self.start_cluster()
         for node_id in (1, 2, 3):
@@ -252,6 +256,7 @@ class RiseTests(MigrationTestCase):
         self.upgrade(new.application.replace(version=3, previous=new.without_copy, migrate=lambda state, _: state))
         self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip2", "dora"))
 
+    @pytest.mark.slow
     def test_later_version_with_guards_does_not_migrate_again(self) -> None:
         self.start_cluster()
         self.upgrade()
@@ -292,6 +297,7 @@ class RiseTests(MigrationTestCase):
 
 
 class RefusalTests(MigrationTestCase):
+    @pytest.mark.slow
     def test_copy_can_be_deleted_only_after_a_snapshot_from_after_the_rise(self) -> None:
         self.cluster.settings["snapshot_policy"] = "never"
         self.start_cluster()
@@ -349,6 +355,7 @@ class RehearsalTests(MigrationTestCase):
         self.assert_states_agree(old.State)
         self.assertEqual(len(self.flushLoggedErrors()), 3)
 
+    @pytest.mark.slow
     def test_exception_holds_the_version_back_until_a_corrected_release_is_deployed(self) -> None:
         self.assert_held_back(new.failing, "the migration to version 2 fails: KeyError: 'anna'")
         self.upgrade()
@@ -363,6 +370,7 @@ class RehearsalTests(MigrationTestCase):
     def test_migration_that_exits_holds_the_version_back(self) -> None:
         self.assert_held_back(new.application.replace(migrate=lambda state, context: sys.exit()), "SystemExit")
 
+    @pytest.mark.slow
     def test_one_learner_whose_rehearsal_has_failed_holds_the_version_back(self) -> None:
         self.start_cluster()
         self.cluster.result(self.cluster.leader().add_learner(4, self.cluster.make(4).peer_address))

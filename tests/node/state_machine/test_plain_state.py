@@ -137,6 +137,7 @@ class CaptureTests(PlainStateCase):
         error = self.cluster.error(snapshot, SnapshotFailed)
         self.assertIn("state['a'] (int) is too new for the cluster's version; apply has to guard it", str(error))
 
+    @pytest.mark.slow
     def test_snapshot_that_writes_nothing_for_minutes_shows_progress_and_is_no_problem(self) -> None:
         leader = self.start_cluster(1)
         leader.machine.seconds = 80.0

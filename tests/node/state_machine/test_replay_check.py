@@ -6,6 +6,7 @@ from collections import defaultdict
 from typing import Any
 from unittest.mock import patch
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -285,6 +286,7 @@ class SlowStartupCheckTests(DeployCase):
             self.node = cluster.make(node_id, None, self.stores[node_id].reopened(self.machine))
         run_by_turns(cluster.clock, lambda: self.machine.encoding)
 
+    @pytest.mark.slow
     def test_reads_snapshots_and_later_entries_wait_for_startup_check(self) -> None:
         node, clock = self.node, self.cluster.clock
         stale = node.read_state(lambda state: state["a"], timeout=60, stale=True)
@@ -301,6 +303,7 @@ class SlowStartupCheckTests(DeployCase):
         self.assertIn({"a": 3}, ended)
         self.assertIsNotNone(node.metrics().snapshot)
 
+    @pytest.mark.slow
     def test_node_votes_during_startup_check(self) -> None:
         self.cluster.crash(self.leader.node_id)
         run_by_turns(self.cluster.clock, lambda: any(node.is_leader for node in self.cluster.nodes.values()))

@@ -123,6 +123,7 @@ class ForwardingTests(NodeTestCase):
         spy.respond = once
         return held
 
+    @pytest.mark.slow
     def test_leader_does_not_delay_entries_for_follower_that_forwards(self) -> None:
         """A follower has the entry of its forwarded write when the result arrives, even if no quorum needs it."""
         cluster, node = self.cluster, self.follower
@@ -159,6 +160,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(node.metrics().pending_proposals, 0)
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
+    @pytest.mark.slow
     def test_follower_batches_queued_proposals_with_the_next_proposal(self) -> None:
         """A caller often proposes again as soon as it has a result, and each extra batch is expensive."""
         for waiting, sizes in ((3, [1, 3 + 1]), (40, [1, 40 + 1])):
@@ -179,6 +181,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.network.tap = tap
         return sizes
 
+    @pytest.mark.slow
     def test_leader_batches_queued_proposals_with_the_next_proposal(self) -> None:
         sizes = self.appended()
         self.propose_behind_another(self.leader, 3)
@@ -197,6 +200,7 @@ class ForwardingTests(NodeTestCase):
             self.assertEqual(sizes, [10, 10])
             self.cluster.run(0.1)
 
+    @pytest.mark.slow
     def test_slow_batch_delays_queued_proposals_only_briefly(self) -> None:
         self.cluster.network.default.delay = (0.5, 0.5)
         core = parts(self.leader).core
@@ -222,6 +226,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.result(first)
         _ = outcomes(self.cluster, proposed)
 
+    @pytest.mark.slow
     def test_commands_of_one_turn_are_forwarded_in_order_in_one_batch(self) -> None:
         """Proposals from one reactor turn share a request (H-88)."""
         spy = self.watch()
@@ -229,6 +234,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(results, [None, *range(49)])
         self.assertEqual(spy.sizes, [50])
 
+    @pytest.mark.slow
     def test_failed_proposal_does_not_affect_others_in_its_batch(self) -> None:
         many = propose_once(self.follower, [["set", "x", 1], ["fail", "why"], ["set", "x", 2]])
         first, second, third = self.cluster.result(many)
@@ -236,6 +242,7 @@ class ForwardingTests(NodeTestCase):
         assert isinstance(second, DomainError)
         self.assertEqual((second.reason, second.details), ("why", {"key": 1}))
 
+    @pytest.mark.slow
     def test_forwarded_batches_are_limited_in_bytes(self) -> None:
         spy, node = self.watch(), self.follower
         limit = node._node.config.max_payload_bytes
@@ -245,6 +252,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(spy.sizes, [3, 3, 3])
         self.assertLessEqual(max(spy.bytes), limit)
 
+    @pytest.mark.slow
     def test_full_queue_refuses_proposals_immediately(self) -> None:
         """Proposals that wait to be forwarded count towards ``max_pending_proposals`` (A-28)."""
         _ = self.hold(self.watch())
@@ -276,6 +284,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"x": 3}] * 3)
 
+    @pytest.mark.slow
     def test_leader_crash_gives_unknown_outcome_only_to_sent_proposals(self) -> None:
         """Proposals that the follower had not sent yet go to the next leader or fail definitely (J-42, J-44)."""
         node, dead = self.follower, self.leader
@@ -293,6 +302,7 @@ class ForwardingTests(NodeTestCase):
         self.assertLessEqual(done, kinds[int] + kinds[OutcomeUnknown])
         self.assertEqual(node.metrics().pending_proposals, 0)
 
+    @pytest.mark.slow
     def test_queued_proposals_go_to_new_leader_if_old_one_does_not_respond(self) -> None:
         old, node = self.leader, self.follower
         held = self.hold(self.watch())
@@ -335,6 +345,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.settle()
         self.assertLessEqual(self.cluster.states()[0]["n"], 60)
 
+    @pytest.mark.slow
     def test_duplicate_request_is_detected_after_many_other_requests(self) -> None:
         """A duplicate is recognized however late it arrives, whatever other requests came in between (J-42)."""
         envelope, term = envelope_from(self.follower, self.leader), self.leader.metrics().term
@@ -383,6 +394,7 @@ class ForwardingTests(NodeTestCase):
         self.cluster.error(node.propose(["set", "a", 1], retry=False), OutcomeUnknown)
         self.assertIsInstance(self.cluster.result(node.when_stopped()), NodeRemoved)
 
+    @pytest.mark.slow
     def test_requests_of_a_node_that_is_being_removed_fail_with_not_leader(self) -> None:
         """Nothing is wrong with the requests, so a client must get an error after which it tries another member."""
         cluster, learner = self.cluster, self.cluster.make(4)
@@ -417,6 +429,7 @@ class ForwardingTests(NodeTestCase):
             )
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
+    @pytest.mark.slow
     def test_duplicate_request_has_unknown_outcome_after_leader_steps_down(self) -> None:
         """The first delivery executed the command, so a ``not_leader`` reply would wrongly deny that (J-42, J-44)."""
         old = self.leader
@@ -431,6 +444,7 @@ class ForwardingTests(NodeTestCase):
         reply: Any = self.cluster.result(old.raft_service.handle(envelope, request))
         self.assertEqual([each.error for each in reply.outcomes], ["outcome_unknown"])
 
+    @pytest.mark.slow
     def test_follower_shutdown_fails_queued_proposals_and_gives_sent_ones_unknown_outcome(self) -> None:
         """A proposal that was sent may have reached the leader, but one that was still queued cannot have (J-45)."""
         node = self.follower
@@ -445,6 +459,7 @@ class ForwardingTests(NodeTestCase):
         self.assertEqual(Counter(kinds[:sent]), {OutcomeUnknown: sent})
         self.assertEqual(Counter(kinds[sent:]), {NodeStopped: 2000 - sent})
 
+    @pytest.mark.slow
     def test_every_forwarded_proposal_gets_an_outcome_when_leader_shuts_down(self) -> None:
         """Every proposal that succeeded is applied, and none that failed definitely is (J-44)."""
         node = self.follower
@@ -459,6 +474,7 @@ class ForwardingTests(NodeTestCase):
         self.assertGreaterEqual(node.machine.state.get("n", 0), found[int])
         self.assertLessEqual(node.machine.state.get("n", 0), found[int] + found[OutcomeUnknown])
 
+    @pytest.mark.slow
     def test_refused_proposal_has_unknown_outcome_if_a_duplicate_could_succeed(self) -> None:
         """The node at an address, and the peers it trusts, can change between two deliveries of a request (J-44)."""
         spy, node = self.watch(), self.follower
@@ -498,6 +514,7 @@ class ForwardingTests(NodeTestCase):
         self.assertIn("strange", second.detail)
         self.assertTrue(self.leader.is_leader)
 
+    @pytest.mark.slow
     def test_results_that_exceed_the_reply_size_come_from_the_follower_itself(self) -> None:
         """The leader returns the results that fit into one reply (A-28). The follower may apply before or after it."""
         size = MAX_OUTCOME_BYTES // 3
@@ -584,6 +601,7 @@ class PipelineTests(NodeTestCase):
     def errors(self, *replies: Deferred[Any]) -> list[str]:
         return [each.outcomes[0].error for each in outcomes(self.cluster, list(replies), 0.5)]
 
+    @pytest.mark.slow
     def test_pipelined_write_takes_two_round_trips(self) -> None:
         """A write at a follower takes one round trip to forward and one to replicate, and waits for no other batch."""
         clock, took = self.cluster.clock, list[float]()
@@ -596,23 +614,27 @@ class PipelineTests(NodeTestCase):
         self.assertEqual(len(took), 60)
         self.assertLess(max(took), 0.2)
 
+    @pytest.mark.slow
     def test_ordered_calls_keep_their_order_in_reordered_batches(self) -> None:
         self.cluster.network.default.delay = (0.001, 0.15)
         self.assertEqual(outcomes(self.cluster, self.propose(100, retry=True)), [None, *range(99)])
         self.assertGreater(self.spy.peak, 4, "several batches should have been in flight")
 
+    @pytest.mark.slow
     def test_batches_are_held_back_if_leader_does_not_respond(self) -> None:
         self.spy.respond = lambda _: Deferred()
         waiting = self.propose(120)
         self.assertEqual(self.spy.peak, self.node._node.config.inflight_forwards)
         _ = outcomes(self.cluster, waiting, 50)
 
+    @pytest.mark.slow
     def test_no_batch_is_sent_while_a_large_one_is_in_flight(self) -> None:
         large = self.node.propose(["set", "y", "v" * 100_000], retry=False)
         self.cluster.clock.advance(0)
         _ = outcomes(self.cluster, [large, *self.propose(5)])
         self.assertEqual((self.spy.sizes, self.spy.peak), ([1, 5], 1))
 
+    @pytest.mark.slow
     def test_leadership_transfer_fails_no_write(self) -> None:
         """The old leader refuses the batches in flight, and they are sent to the new leader."""
         target = next(each for each in self.cluster.followers() if each is not self.node)
@@ -623,10 +645,12 @@ class PipelineTests(NodeTestCase):
         replaced = outcomes(self.cluster, waiting)
         self.assertCountEqual([*replaced, target.machine.state["x"]], [None, *range(90)])
 
+    @pytest.mark.slow
     def test_leader_executes_each_batch_once_in_whatever_order_they_arrive(self) -> None:
         errors = [self.errors(self.send(number))[0] for number in (3, 3, 1, 2, 1)]
         self.assertEqual(errors, ["", "outcome_unknown", "", "", "outcome_unknown"])
 
+    @pytest.mark.slow
     def test_write_to_new_leader_does_not_wait_for_batch_sent_to_old_leader(self) -> None:
         self.spy.respond = lambda _: Deferred()
         [stuck] = self.propose(1)
@@ -654,18 +678,21 @@ class SilentLeaderTests(NodeTestCase):
         error = self.cluster.error(call, OutcomeUnknown, seconds=0.2)
         self.assertIn("the leader has changed", str(error))
 
+    @pytest.mark.slow
     def test_command_without_retries_ends_soon_after_the_election(self) -> None:
         node = self.follower
         self.silence_leader()
         call = node.propose(["add", "n", 1], timeout=30, retry=False)
         self.assert_ends_an_election_timeout_after_the_election(node, call)
 
+    @pytest.mark.slow
     def test_change_of_the_members_ends_soon_after_the_election(self) -> None:
         node = self.follower
         self.silence_leader()
         call = node.remove_member(9, timeout=30)
         self.assert_ends_an_election_timeout_after_the_election(node, call)
 
+    @pytest.mark.slow
     def test_call_outlasts_a_leader_that_is_only_slow(self) -> None:
         async def respond_late(request: ProposeRequest) -> RpcReply:
             await deferLater(self.cluster.clock, 20)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
 from tests.node._helpers import OPERATIONS_WITH_TIMEOUT
 from zlayer_consensus.errors import Overloaded
@@ -26,6 +28,7 @@ INVALID_TIMEOUTS: tuple[Any, ...] = (
 
 
 class TimeoutTests(NodeTestCase):
+    @pytest.mark.slow
     def test_every_operation_refuses_invalid_timeouts(self) -> None:
         """Leader and follower both return a failed Deferred, and nothing stays pending (H-87)."""
         before = self.leader.metrics()
@@ -53,6 +56,7 @@ class TimeoutTests(NodeTestCase):
 
 
 class ReadLimitTests(NodeTestCase):
+    @pytest.mark.slow
     def test_flood_of_reads_from_non_member_does_not_block_reads_of_members(self) -> None:
         """Lazy reads wait for the next heartbeat, and one stream can deliver thousands of them before then."""
         self.cluster.settle()

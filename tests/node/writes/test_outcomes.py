@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
@@ -17,6 +18,7 @@ from zlayer_consensus.raft import HeartbeatRequest, LogId, VoteRequest
 class OutcomeTests(NodeTestCase):
     """A proposal fails definitely only if it cannot have been executed. Otherwise its outcome is unknown."""
 
+    @pytest.mark.slow
     def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
         """The entry is in the log and may still be committed (H-87, J-44)."""
         self.cluster.isolate(self.leader)
@@ -41,6 +43,7 @@ class OutcomeTests(NodeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [{"b": 1}] * 3)
 
+    @pytest.mark.slow
     def test_truncated_proposals_release_their_queue_slots(self) -> None:
         """A slot is freed once the entry is gone from the log and no caller waits for it (J-45)."""
         old = self.leader
@@ -76,6 +79,7 @@ class OutcomeTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(waiting), 1)
 
+    @pytest.mark.slow
     def test_cancelling_does_not_undo_an_appended_proposal(self) -> None:
         waiting = self.leader.propose(["set", "a", 1], retry=False)
         self.cluster.clock.advance(0)
@@ -85,6 +89,7 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
+    @pytest.mark.slow
     def test_cancelling_a_queued_proposal_releases_its_slot(self) -> None:
         waiting = self.leader.propose(["set", "a", 1], retry=False)
         waiting.cancel()
@@ -100,6 +105,7 @@ class OutcomeTests(NodeTestCase):
         error = self.cluster.error(node.propose(["set", "a", 1], retry=False), NotLeader)
         self.assertIsNone(error.leader_id)
 
+    @pytest.mark.slow
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
         """The leader may have executed the command, so the follower must not send it again (J-42)."""
         node = self.follower
@@ -111,6 +117,7 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(self.leader.machine.state, {"n": 1})
         self.assertEqual(node.metrics().pending_proposals, 0)
 
+    @pytest.mark.slow
     def test_forwarding_to_closed_port_fails_definitely(self) -> None:
         """The connection was refused, so the command cannot have been executed (J-42)."""
         node = self.follower
@@ -119,6 +126,7 @@ class OutcomeTests(NodeTestCase):
         self.cluster.error(node.propose(["add", "n", 1], retry=False), NotLeader)
         self.cluster.network.attach(self.leader.peer_address, self.leader)
 
+    @pytest.mark.slow
     def test_former_leader_refuses_forwarded_proposal_instead_of_forwarding_it_again(self) -> None:
         """The caller gets ``NotLeader`` with the id of the new leader, and the command is not executed."""
         old = self.leader

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase
@@ -25,6 +26,7 @@ class OwnWriteTests(NodeTestCase):
         self.assertNoResult(write)
         return write
 
+    @pytest.mark.slow
     def test_follower_applies_forwarded_write_before_returning_its_result(self) -> None:
         """No further message is needed, whether the entry or the leader's reply reaches the follower first."""
         node, cluster = self.follower, self.cluster

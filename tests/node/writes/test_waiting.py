@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -18,6 +19,7 @@ def count(node: ConsensusNode, number: int, **options: Any) -> list[Deferred[Any
 
 
 class BootstrapTests(SynchronousTestCase):
+    @pytest.mark.slow
     def test_write_right_after_bootstrap_waits_for_first_leader(self) -> None:
         """Time spent waiting for the other initial members does not shorten a write's wait for a leader."""
         cluster = DiskCluster(self)
@@ -31,6 +33,7 @@ class BootstrapTests(SynchronousTestCase):
 
 
 class WaitForLeaderTests(NodeTestCase):
+    @pytest.mark.slow
     def test_writes_during_leader_crash_wait_for_new_leader_and_stay_in_order(self) -> None:
         """Writes keep their order both on the node that wins the election and on the node that forwards to it."""
         cluster = self.cluster
@@ -43,6 +46,7 @@ class WaitForLeaderTests(NodeTestCase):
         for each in writes.values():
             self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
 
+    @pytest.mark.slow
     def test_writes_wait_until_leadership_transfer_completes(self) -> None:
         for at_leader in (True, False):
             leader = self.cluster.leader()
@@ -58,6 +62,7 @@ class WaitForLeaderTests(NodeTestCase):
             self.cluster.result(transfer)
             self.cluster.settle()
 
+    @pytest.mark.slow
     def test_writes_wait_until_leadership_transfer_has_failed(self) -> None:
         self.cluster.isolate(self.follower)
         transfer = self.leader.transfer_leadership(self.follower.node_id)
@@ -81,6 +86,7 @@ class WaitForLeaderTests(NodeTestCase):
         network.unclog(node.peer_address, self.leader.peer_address)
         self.assertEqual(cluster.result(first, 0.2), 2)
 
+    @pytest.mark.slow
     def test_node_refuses_writes_immediately_after_two_election_timeouts_without_leader(self) -> None:
         node = self.follower
         self.cluster.isolate(node)
@@ -93,6 +99,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.run(1.1)  # two of the longest election timeouts, 6 s, have now passed
         self.cluster.error(count(node, 1)[0], NotLeader, seconds=0.01)
 
+    @pytest.mark.slow
     def test_shutdown_does_not_wait_for_a_leader(self) -> None:
         node = self.follower
         self.cluster.isolate(node)
@@ -102,6 +109,7 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.result(node.shutdown(), seconds=0.5)
         self.failureResultOf(write, NodeStopped)
 
+    @pytest.mark.slow
     def test_delayed_write_does_not_block_later_ones(self) -> None:
         cluster, node = self.cluster, self.follower
         link = cluster.network.link(node.peer_address, self.leader.peer_address)
@@ -112,6 +120,7 @@ class WaitForLeaderTests(NodeTestCase):
         cluster.result(node.propose(["set", "k", "next"], retry=False))
         self.assertEqual(cluster.result(late), "next")
 
+    @pytest.mark.slow
     def test_large_write_on_a_slow_link_is_not_overtaken(self) -> None:
         """The follower holds back the next write, because ordered calls would have to repeat the large one."""
         cluster, node = self.cluster, self.follower

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, ClassVar
 
+import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -42,6 +43,7 @@ class WritePathTests(NodeTestCase):
         mine = [what for node_id, what in self.done if node_id == self.leader.node_id and what != "call"]
         self.assertEqual(["AppendRequest", "AppendRequest", "write"], mine[:3])
 
+    @pytest.mark.slow
     def test_single_command_costs_one_write_per_node_and_one_message_per_follower(self) -> None:
         for _ in range(50):
             self.cluster.result(self.leader.propose(["add", "a", 1], retry=False))
@@ -51,6 +53,7 @@ class WritePathTests(NodeTestCase):
             self.assertEqual(50, self.done.count((node_id, "write")))
         self.assertEqual(50 * len(self.cluster.followers()), self.done.count((self.leader.node_id, "AppendRequest")))
 
+    @pytest.mark.slow
     def test_commands_of_one_reactor_turn_are_batched(self) -> None:
         for waiting in [self.leader.propose(["add", "a", 1], retry=False) for _ in range(100)]:
             self.cluster.result(waiting)
@@ -113,6 +116,7 @@ class ResultTests(SynchronousTestCase):
         self.assertEqual(results, sorted(results))
         return longest
 
+    @pytest.mark.slow
     def test_slow_callbacks_at_the_leader_cause_no_election(self) -> None:
         """If the results of 64 commands were given out together, that would take longer than an election timeout."""
         leader = self.start(1, 2, 3)
@@ -125,6 +129,7 @@ class ResultTests(SynchronousTestCase):
         # A turn ends with the first callback after 10 ms.
         self.assertLess(self.longest_turn(self.cluster.followers()[0], callers=64, seconds=0.005), 0.02)
 
+    @pytest.mark.slow
     def test_calls_with_and_without_retry_take_effect_and_end_in_the_order_in_which_they_were_made(self) -> None:
         leader, made, ended = self.start(1, 2, 3), list[int](), list[int]()
 
@@ -210,36 +215,44 @@ class FollowerTests(SynchronousTestCase):
         self.assertEqual(follower.core.commit_index, first)
         return follower.core.commit_index - follower.applied.index
 
+    @pytest.mark.slow
     def test_follower_applies_after_its_write_if_nobody_waits(self) -> None:
         self.assertEqual(self.append_twice(), 1)
         self.disk.release_all()
         self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
 
+    @pytest.mark.slow
     def test_follower_applies_with_the_next_heartbeat_if_its_write_hangs(self) -> None:
         self.append_twice()
         self.cluster.run(1)
         self.assertEqual(self.follower.metrics().last_applied, parts(self.follower).core.commit_index)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_for_a_subscriber(self) -> None:
         self.follower.on_state_change(lambda _change: None)
         self.assertEqual(self.append_twice(), 0)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_for_a_wait_for_its_status(self) -> None:
         _ = self.follower.wait.metrics(lambda _status: False).addErrback(lambda _stopped: None)
         self.assertEqual(self.append_twice(), 0)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_for_a_wait_for_its_state(self) -> None:
         _ = parts(self.follower).observers.until_state(lambda: False).addErrback(lambda _stopped: None)
         self.assertEqual(self.append_twice(), 0)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_for_a_waiting_query(self) -> None:
         _ = parts(self.follower).live.wait("query", "any", lambda _: Deferred(), b"").addErrback(lambda _stopped: None)
         self.assertEqual(self.append_twice(), 0)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_for_a_wait_for_an_index(self) -> None:
         _ = parts(self.follower).applier.when_applied(1000).addErrback(lambda _stopped: None)
         self.assertEqual(self.append_twice(), 0)
 
+    @pytest.mark.slow
     def test_follower_applies_at_once_while_commands_are_made_at_it(self) -> None:
         self.cluster.result(self.follower.propose(["add", "b", 1]))
         self.cluster.settle()

@@ -47,6 +47,7 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return backup_of(write_data(tmp_path_factory.mktemp("jobs") / "data", (Jobs, [Jobs.add("same")] * 2)))
 
 
+@pytest.mark.slow
 def test_release_that_wrote_the_data_passes_with_nothing_to_report(seats: Path, jobs: Path) -> None:
     for kind, backup in ((Seats, seats), (Jobs, jobs)):
         found = run("check", name_of(kind), backup)
@@ -134,6 +135,7 @@ def test_only_the_restore_tries_on_new_cluster(seats: Path, tmp_path: Path) -> N
     assert (found.exit_code, "KeyError" in found.stderr) == (9, True)
 
 
+@pytest.mark.slow
 def test_migration_in_several_entries_counts_as_having_run(tmp_path: Path) -> None:
     runs = (Seats, [Seats.hold("A1", "Anna")]), (releases.Padded, [Seats.hold("A2", "Bert")])
     directory = write_data(tmp_path / "data", *runs)

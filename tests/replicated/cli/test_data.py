@@ -78,6 +78,7 @@ def depot() -> Iterator[Operator]:
         yield made
 
 
+@pytest.mark.slow
 def test_fields_are_listed_with_their_types_and_sizes(depot: Operator) -> None:
     depot("propose", "take", '{"parcel": {"address": "here"}, "count": 3}')
     listed = {each.pop("name"): each for each in depot.objects("fields")}
@@ -89,6 +90,7 @@ def test_size_of_one_byte_is_in_the_singular(depot: Operator) -> None:
     assert re.search(r"^last +Parcel \| None +1 byte$", depot("fields").stdout, re.MULTILINE)
 
 
+@pytest.mark.slow
 def test_field_or_item_is_printed_in_json_and_found_by_the_key_that_is_printed(depot: Operator) -> None:
     depot("propose", "take", '{"parcel": {"address": "Köln"}, "count": 2}')
     parcel = '{"address": "Köln", "price": "1.10", "size": "s"}'
@@ -105,6 +107,7 @@ def test_field_or_item_is_printed_in_json_and_found_by_the_key_that_is_printed(d
         assert {key: json.loads(depot("fields", name, key).stdout) for key in expected} == expected
 
 
+@pytest.mark.slow
 def test_unknown_field_or_key_is_named(depot: Operator) -> None:
     assert "the fields are: addresses, days" in depot("fields", "nothing", code=19).stderr
     for name, key in (("parcels", 7), ("queue", 0), ("queue", "x"), ("queue", "9" * 5000)):
@@ -113,6 +116,7 @@ def test_unknown_field_or_key_is_named(depot: Operator) -> None:
     assert "parcels: 'x' is not a valid key" in depot("fields", "parcels", "x", code=2).stderr
 
 
+@pytest.mark.slow
 def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> None:
     depot("propose", "take", json.dumps({"parcel": {"address": "x" * 100_000}, "count": 4}))
     depot("propose", "take", json.dumps({"parcel": {"address": "y"}, "count": 1100}))
@@ -120,6 +124,7 @@ def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> N
         assert [each["key"] for each in depot.objects("fields", name)] == [str(each) for each in range(1104)]
 
 
+@pytest.mark.slow
 def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal(operator: Operator) -> None:
     insert = "INSERT INTO notes VALUES (NULL), (9e999); INSERT INTO notes VALUES (char(27) || '[2J'), (x'ff');"
     assert operator("sql", "--write", insert).stdout == "4 rows changed\n"
@@ -128,12 +133,14 @@ def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal
     assert table.splitlines() == ["\\x1b", "NULL", "inf", "\\x1b[2J", "x'ff'"]
 
 
+@pytest.mark.slow
 def test_sql_may_begin_with_a_comment_but_a_misspelt_option_is_refused(operator: Operator) -> None:
     assert operator("sql", "-- a=b\nINSERT INTO notes VALUES (1)", "--write").stdout == "1 row changed\n"
     assert operator.objects("sql", "--all\nSELECT count(*) FROM notes")[0]["rows"] == [[1]]
     assert "--wirte" in operator("sql", "--wirte", "DELETE FROM notes", code=2).stderr
 
 
+@pytest.mark.slow
 def test_text_that_is_not_utf_8_is_shown_with_escapes(operator: Operator) -> None:
     operator("sql", "--write", "INSERT INTO notes VALUES ('é'), (CAST(x'61ff' AS TEXT)), (x'ff'), (1.5), (NULL)")
     for options in ([], ["--write"]):
@@ -143,12 +150,14 @@ def test_text_that_is_not_utf_8_is_shown_with_escapes(operator: Operator) -> Non
     assert len(operator.notes()) == 5
 
 
+@pytest.mark.slow
 def test_endless_or_large_result_is_cut_with_a_note(operator: Operator) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
     for column, rows in (("i", "10,000 rows"), ("zeroblob(200000)", "2 rows")):
         assert f"cut after {rows}" in operator("sql", endless.format(column)).stderr
 
 
+@pytest.mark.slow
 def test_refused_sql_changes_nothing_and_is_no_problem_of_the_application(operator: Operator) -> None:
     for arguments, text in (
         (["INSERT INTO notes VALUES (1)"], "use --write"),
@@ -162,6 +171,7 @@ def test_refused_sql_changes_nothing_and_is_no_problem_of_the_application(operat
     assert "calls_fail" not in operator("status", "--json").stdout
 
 
+@pytest.mark.slow
 def test_sql_cannot_change_the_table_of_the_toolkit(operator: Operator) -> None:
     for sql in (
         "DELETE FROM zconsensus_records",
@@ -174,6 +184,7 @@ def test_sql_cannot_change_the_table_of_the_toolkit(operator: Operator) -> None:
         assert "zconsensus_records is not allowed" in operator("sql", "--write", sql, code=19).stderr, sql
 
 
+@pytest.mark.slow
 def test_application_of_another_kind_is_named_in_the_error() -> None:
     with operating(Seats) as operator:
         assert "Seats has no SQL database" in operator("sql", "SELECT 1", code=2).stderr
@@ -185,6 +196,7 @@ def test_application_of_another_kind_is_named_in_the_error() -> None:
         assert "not a subclass of Replicated" in operator("timers", code=2).stderr
 
 
+@pytest.mark.slow
 def test_timers_are_listed_in_pages_and_can_be_cancelled_and_run(operator: Operator) -> None:
     operator("propose", "remind", json.dumps({"bodies": ["x" * 2000, *"abcdefghijklmnopqrstuvwx"]}))
     assert "_note has 5 more; see --method _note --offset 20" in operator("timers").stderr
@@ -201,6 +213,7 @@ def test_timers_are_listed_in_pages_and_can_be_cancelled_and_run(operator: Opera
     assert "only a schedule" in operator("timers", "--reset", ids["_note(body='c')"], code=19).stderr
 
 
+@pytest.mark.slow
 def test_schedule_can_be_run_and_reset_but_not_cancelled(operator: Operator) -> None:
     operator("timers", "--cancel", "_daily", code=19)
     operator("timers", "--run", "_daily")
@@ -211,6 +224,7 @@ def test_schedule_can_be_run_and_reset_but_not_cancelled(operator: Operator) -> 
     ]
 
 
+@pytest.mark.slow
 def test_task_with_an_invalid_result_is_listed_as_waiting_for_the_operator(operator: Operator) -> None:
     operator("propose", "mail", json.dumps({"to": "odd"}))
     wait_until(lambda: operator.calls("--failing"))
@@ -220,6 +234,7 @@ def test_task_with_an_invalid_result_is_listed_as_waiting_for_the_operator(opera
     assert operator.calls("--failing") == []
 
 
+@pytest.mark.slow
 def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_path: Path) -> None:
     peer = f"127.0.0.1:{free_ports(1)[0]}"
     with operating(Mailer, tmp_path, peer) as operator:
@@ -282,6 +297,7 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
         assert (ATTEMPTS, "void_entry" in operator("status", "--json").stdout) == (["fine"], False)
 
 
+@pytest.mark.slow
 def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -310,6 +326,7 @@ def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
         assert operator.notes() == [1]
 
 
+@pytest.mark.slow
 def test_database_works_in_a_data_directory_behind_a_symbolic_link(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")

@@ -50,6 +50,7 @@ def seats(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_data(tmp_path_factory.mktemp("seats") / "data", (Seats, calls))
 
 
+@pytest.mark.slow
 def test_calls_are_shown_with_their_results_refusals_and_failures(seats: Path) -> None:
     release, held, refused, failed = commands(seats, "--payload=decoded")
     assert (release["evaluated"], release["migrations"]) == ("last_part", [])
@@ -72,6 +73,7 @@ def test_changes_of_fields_and_timers_are_shown_on_request(seats: Path) -> None:
     assert refused["changes"] == []
 
 
+@pytest.mark.slow
 def test_changes_of_a_database_are_shown_as_statements(tmp_path: Path) -> None:
     text = run("dump", write_data(tmp_path / "data", (Jobs, [Jobs.add("wash")])), "--changes")
     for part in ("MIGRATION jobs", "CREATE TABLE jobs", "INSERT INTO jobs (body) VALUES (?); -- with ['wash']"):

@@ -9,6 +9,7 @@ from decimal import Decimal
 from itertools import count
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import ConversionError
@@ -178,6 +179,7 @@ class AdditionTests(SynchronousTestCase):
         reusing = Member(seats(enum.Enum("Kind", "HELD LENT")), without, leads=False)
         self.assertIn("has the value of SOLD for LENT", reusing.unfit())
 
+    @pytest.mark.slow
     def test_any_other_difference_makes_a_member_unfit(self) -> None:
         old = Member(seats(item(CUSTOMER, ("ttl", int, 60)), sold=SOLD))
         hold = old.cls.HOLD

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Any
 
+import pytest
 from twisted.internet.defer import gatherResults
 
 import zlayer_consensus as zc
@@ -154,6 +155,7 @@ class FieldsTests(EvaluatorTestCase):
             let_through(batches)
         self.assertEqual((self.cluster.result(gatherResults(calls)), RUNS), ([1, 2, 2], ["add"] * 2))
 
+    @pytest.mark.slow
     def test_repetition_of_a_call_that_was_lost_runs_at_the_leader_that_had_evaluated_it(self) -> None:
         session = self.cluster.result(self.leader.register_session())
         self.cluster.isolate(self.leader)
@@ -200,6 +202,7 @@ class FieldsTests(EvaluatorTestCase):
         let_through(200)
         self.assertEqual(self.cluster.result(calls), list(range(1, 201)))
 
+    @pytest.mark.slow
     def test_call_takes_effect_although_its_session_is_displaced_during_its_evaluation(self) -> None:
         self.leader = self.start(self.kind, 1, 2, 3, max_sessions=1)
         session = self.cluster.result(self.leader.register_session())
@@ -218,6 +221,7 @@ class FieldsTests(EvaluatorTestCase):
         self.assertEqual(self.cluster.result(self.leader.propose_with_index(Methods.where())).result[0], first + 5)
         self.assertApproximates(applied[0].result[1], START_OF_TIME + self.cluster.clock.seconds(), 0.1)
 
+    @pytest.mark.slow
     def test_slow_command_and_timer_succeed_once_without_an_election_and_do_not_delay_queries(self) -> None:
         self.propose(Methods.later(4))
         slow = self.cluster.followers()[0].propose(Methods.slowly(4))
@@ -247,6 +251,7 @@ class FieldsTests(EvaluatorTestCase):
         self.assertEqual((self.propose(Methods.slowly(0.1)), self.leader.term), (SLOW_STEP + 2, self.term))
         self.assert_value(SLOW_STEP + 2)
 
+    @pytest.mark.slow
     def test_method_that_cannot_be_interrupted_fails_at_once_until_it_ends_and_then_changes_nothing(self) -> None:
         self.cluster.error(self.leader.propose(Methods.slowly(8, can_be_interrupted=False)), zc.CallFailed)
         self.assertIn(
@@ -261,6 +266,7 @@ class FieldsTests(EvaluatorTestCase):
         )
         self.assert_value(SLOW_STEP + 1)
 
+    @pytest.mark.slow
     def test_timer_whose_method_still_hangs_fails_once_and_runs_only_after_its_pause(self) -> None:
         self.cluster.error(self.leader.propose(Methods.slowly(7, can_be_interrupted=False)), zc.CallFailed)
         self.propose(Methods.later(0))
@@ -269,6 +275,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.run(45, step=0.05)  # the pause lasts ten times method_timeout, which is 50 s
         self.assert_value(SLOW_STEP)
 
+    @pytest.mark.slow
     def test_twenty_timers_that_hang_leave_most_of_the_time_to_clients(self) -> None:
         self.propose(Methods.later(inf, count=20))
         self.cluster.run(120, step=0.05)
@@ -278,6 +285,7 @@ class FieldsTests(EvaluatorTestCase):
         )
         self.assertEqual(self.leader.metrics().pending_timers, 20)
 
+    @pytest.mark.slow
     def test_backlog_of_slow_timers_and_clients_take_turns(self) -> None:
         self.propose(Methods.later(0.2, count=50))
         self.cluster.run(1)
@@ -295,6 +303,7 @@ class FieldsTests(EvaluatorTestCase):
         self.cluster.run(1)
         self.assertEqual(RUNS, [])
 
+    @pytest.mark.slow
     def test_transfer_and_shutdown_do_not_wait_for_a_method_and_the_successor_runs_it_again(self) -> None:
         slow = self.leader.propose(Methods.slowly(3), retry=False)
         self.cluster.run(0.1)
@@ -346,6 +355,7 @@ class FieldsTests(EvaluatorTestCase):
         self.assertEqual(self.propose(Methods.add()), 2)
         self.assert_value(2)
 
+    @pytest.mark.slow
     def test_check_of_commands_gets_the_applied_state_as_a_query_does(self) -> None:
         def check(state: Any, _command: object, _quota: int) -> None:
             if state.get() >= 1:
@@ -373,6 +383,7 @@ class QueryTests(EvaluatorTestCase):
             problems_of(self.leader, "slow_method"), {"get": "has run get for 2.0 s; it has decoded 30 items of items"}
         )
 
+    @pytest.mark.slow
     def test_query_at_the_time_limit_fails_and_is_named_and_the_others_go_on(self) -> None:
         endless, other = self.leader.query(Counter.get(inf)), self.leader.query(Counter.get())
         self.assertEqual(self.cluster.error(endless, zc.CallFailed).exception, "TimeoutError")

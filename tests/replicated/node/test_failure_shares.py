@@ -160,6 +160,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.run(0.3)
         return release_of(node).failure
 
+    @pytest.mark.slow
     def test_nine_calls_that_meet_an_old_bug_do_not_fail_a_release_and_ten_do(self) -> None:
         new = self.deploy(2, "good")
         self.assertEqual(self.failures([new.propose(Account.deposit(each)) for each in [0] * 4 + [1] + [0] * 5]), 9)
@@ -167,6 +168,7 @@ class FieldsTests(DeployTestCase):
         self.failures([new.propose(Account.deposit(0))])
         self.assertIn("deposit has failed in 10 of 11 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_share_of_a_query_outlives_all_members(self) -> None:
         queries = [Account.balance(each % 5) for each in range(100)]
         self.failures([self.nodes[1].query(each) for each in queries])
@@ -189,15 +191,19 @@ class FieldsTests(DeployTestCase):
         self.failures([new.query(Account.balance()) for _ in range(10)])
         self.assertIn("balance has failed in 5 of 5 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_old_failures_at_a_follower_excuse_nothing_if_the_leader_is_deployed_first(self) -> None:
         self.assert_old_failures_at_node_2_excuse_nothing(first=1)
 
+    @pytest.mark.slow
     def test_old_failures_at_a_follower_excuse_nothing_if_it_is_deployed_first(self) -> None:
         self.assert_old_failures_at_node_2_excuse_nothing(first=2)
 
+    @pytest.mark.slow
     def test_old_failures_at_a_follower_excuse_nothing_if_the_leader_has_restarted_since(self) -> None:
         self.assert_old_failures_at_node_2_excuse_nothing(first=3, restarted=1)
 
+    @pytest.mark.slow
     def test_good_release_passes_at_the_one_member_whose_callers_meet_an_old_bug(self) -> None:
         queries = [Account.balance(int(each % 5 >= 2)) for each in range(200)]
         self.assertEqual(self.failures([self.nodes[2].query(each) for each in queries]), len(queries) * 2 // 5)
@@ -208,6 +214,7 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.failures([new.query(each) for each in queries]), len(queries) * 2 // 5)
         self.assertEqual((self.failure_of(new), release_of(new).is_on_probation), ("", True))
 
+    @pytest.mark.slow
     def test_method_that_has_often_failed_may_not_fail_always(self) -> None:
         self.failures([self.nodes[1].propose(Account.deposit(each)) for each in [0, 0, 1, 1, 1] * 20])
         new = self.deploy(2, "bug")
@@ -228,18 +235,21 @@ class FieldsTests(DeployTestCase):
         self.failures([new.propose(Account.deposit(1)) for _ in range(45)])
         self.assertIn("deposit has failed in 5 of 5 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_single_former_failure_does_not_excuse_a_method_that_always_fails(self) -> None:
         self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0))]), 1)
         new = self.deploy(2, "bug")
         self.failures([new.propose(Account.deposit(1)) for _ in range(10)])
         self.assertIn("in 5 of 5 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_single_former_failure_does_not_excuse_a_method_that_has_worked_only_once(self) -> None:
         self.assertEqual(self.failures([self.nodes[1].propose(Account.deposit(0))]), 1)
         new = self.deploy(2, "good")
         self.failures([new.propose(Account.deposit(each)) for each in [1] + [0] * 50])
         self.assertIn("in 40 of 41 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_timer_counts_once_however_often_it_is_tried(self) -> None:
         new = self.deploy(2, "good")
         self.propose(Account.deposit_soon(0))
@@ -255,17 +265,21 @@ class FieldsTests(DeployTestCase):
         self.cluster.run(6, step=0.1)
         return self.failure_of(new)
 
+    @pytest.mark.slow
     def test_timers_of_a_method_that_the_release_has_removed_count(self) -> None:
         self.assertIn("remind has failed in 5 of 5 calls", self.deploy_after_timers("good"))
 
+    @pytest.mark.slow
     def test_timers_that_the_former_release_could_not_run_either_do_not_count(self) -> None:
         self.assertEqual(self.deploy_after_timers("former", "good"), "")
 
+    @pytest.mark.slow
     def test_each_run_of_a_schedule_counts(self) -> None:
         new = self.deploy(2, BrokenSchedule)
         self.cluster.run(7, step=0.1)
         self.assertIn("sweep has failed in 5 of 5 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_changes_that_are_too_large_do_not_count(self) -> None:
         new = self.deploy(2, "good")
         self.assertEqual(self.failures([new.propose(Account.pad(9 << 20)) for _ in range(5)]), 5)
@@ -288,12 +302,15 @@ class FieldsTests(DeployTestCase):
         self.failures([self.json_call(new, {"bid": BID}) for _ in range(5)])
         self.assertIn("bid has failed in 5 of 5 calls", self.failure_of(new))
 
+    @pytest.mark.slow
     def test_json_for_a_changed_method_counts_only_if_it_has_the_former_types(self) -> None:
         self.assert_only_valid_bids_count(BidsByWeek)
 
+    @pytest.mark.slow
     def test_json_for_a_removed_method_counts_only_if_it_has_the_former_types(self) -> None:
         self.assert_only_valid_bids_count("without_bids")
 
+    @pytest.mark.slow
     def test_json_that_a_validator_refuses_does_not_count(self) -> None:
         self.deploy(2, Bids)
         new = self.deploy(3, BidsWithNote)
@@ -301,11 +318,13 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.failures([self.json_call(new, {"bid": BID}) for _ in range(5)]), 5)
         self.assertEqual(self.failure_of(new), "")
 
+    @pytest.mark.slow
     def test_large_malformed_calls_of_a_changed_method_do_not_count(self) -> None:
         new = self.deploy(2, OtherParameters)
         self.assertEqual(self.failures(self.client_query(new, {"balance": {"x": bytes(20_000)}}) for _ in range(5)), 5)
         self.assertEqual(self.failure_of(new), "")
 
+    @pytest.mark.slow
     def test_bug_in_the_constructor_of_an_argument_counts(self) -> None:
         self.deploy(2, Offers)
         new = self.deploy(3, Offers, "later")
@@ -314,6 +333,7 @@ class FieldsTests(DeployTestCase):
             calls = (self.client_query(new, {"is_fair": {"offer": {"euros": euros}}}) for _ in range(5))
             self.assertEqual((self.failures(calls), bool(self.failure_of(new))), (5, has_failed))
 
+    @pytest.mark.slow
     def test_calls_that_fail_because_another_one_hangs_count_only_if_none_has_worked(self) -> None:
         for node_id, first, has_failed in ((2, 1, False), (3, -1, True)):
             new = self.deploy(node_id, f"release{node_id}")
@@ -325,11 +345,13 @@ class FieldsTests(DeployTestCase):
 class DatabaseTests(FieldsTests):
     base = Database
 
+    @pytest.mark.slow
     def test_results_that_are_too_large_do_not_count(self) -> None:
         new = self.deploy(2, "good")
         self.assertEqual(self.failures([new.query(Account.echo(b"x", 9 << 20)) for _ in range(5)]), 5)
         self.assertEqual(self.failure_of(new), "")
 
+    @pytest.mark.slow
     def test_queries_that_time_out_while_they_wait_for_a_thread_do_not_count(self) -> None:
         new, thread = self.deploy(2, "good"), HeldExecutor()
         new.machine._jobs._query_threads[:] = [thread]

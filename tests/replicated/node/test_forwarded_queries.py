@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import attrs
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, gatherResults, maybeDeferred
 from twisted.internet.task import deferLater
 
@@ -70,6 +71,7 @@ class FieldsTests(DeployTestCase):
         self.addCleanup(follower.cancel)
         return follower
 
+    @pytest.mark.slow
     def test_old_member_stays_ready_and_returns_what_it_has_acknowledged_unless_a_stale_result_will_do(self) -> None:
         old = self.migrate()
         for stale, balance in ((False, 15), (True, 10)):
@@ -77,9 +79,11 @@ class FieldsTests(DeployTestCase):
             self.assertEqual(self.cluster.result(self.client_query(old, {"balance": {}}, stale=stale)), balance)
         self.assertTrue(old.metrics().ready)
 
+    @pytest.mark.slow
     def test_function_does_not_read_a_field_that_is_no_longer_written(self) -> None:
         self.cluster.error(self.migrate().read_state(lambda account: account.load(), timeout=1), DeadlineExceeded)
 
+    @pytest.mark.slow
     def test_live_queries_follow_the_leading_release_promptly(self) -> None:
         followers = [self.watch(self.nodes[3], Account.balance(heirs)) for heirs in range(1, 41)]
         self.migrate()
@@ -89,6 +93,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.until(lambda: all(each.results[-1] >= 1000 // len(followers) for each in followers), 0.5)
         self.assertEqual(followers[0].results, [BALANCE, MIGRATED, 1000])
 
+    @pytest.mark.slow
     def test_live_result_waits_until_its_member_has_applied_as_much_so_that_the_next_one_is_no_older(self) -> None:
         old = self.migrate()
         follower = self.watch(old, Account.balance())
@@ -103,6 +108,7 @@ class FieldsTests(DeployTestCase):
                 self.cluster.run(0.5)
                 self.assertEqual(follower.results[-1], expected)
 
+    @pytest.mark.slow
     def test_refusals_failures_and_unknown_calls_arrive_as_such(self) -> None:
         old = self.migrate(OtherEcho)
         self.assertEqual(self.cluster.error(old.query(Account.balance(-1)), zc.DomainError).reason, "no_heirs")
@@ -110,10 +116,12 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(failed.exception, "ZeroDivisionError")
         self.cluster.error(old.query(Account.echo(b"")), zc.UnknownCall)
 
+    @pytest.mark.slow
     def test_burst_of_small_and_large_queries_is_answered(self) -> None:
         old, data = self.migrate(), [bytes(30 * each) for each in range(150)]
         self.assertEqual(self.cluster.result(gatherResults([old.query(Account.echo(each)) for each in data])), data)
 
+    @pytest.mark.slow
     def test_query_waits_while_the_leading_release_is_away_and_runs_here_after_a_rollback(self) -> None:
         self.migrate()
         self.cluster.stop(2)
@@ -122,6 +130,7 @@ class FieldsTests(DeployTestCase):
         self.deploy(2)
         self.assertEqual(self.cluster.result(gatherResults(queries)), [BALANCE, BALANCE])
 
+    @pytest.mark.slow
     def test_query_goes_to_the_next_leader_if_the_first_never_replies(self) -> None:
         old = self.migrate()
         self.install(1, "cents")
@@ -131,6 +140,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.result(self.nodes[2].transfer_leadership(1))
         self.assertEqual(self.cluster.result(query, 1), MIGRATED)
 
+    @pytest.mark.slow
     def test_leader_answers_only_when_it_has_applied_as_much_as_the_sender(self) -> None:
         old = self.migrate()
         let_through = self.hold_changes(self.nodes[2].machine)
@@ -141,6 +151,7 @@ class FieldsTests(DeployTestCase):
         let_through(9)
         self.assertEqual(self.cluster.result(query), MIGRATED + 1)
 
+    @pytest.mark.slow
     def test_query_is_forwarded_while_the_migrated_data_is_visible_and_its_record_is_not(self) -> None:
         old, recorded = self.nodes[3], Deferred[None]()
         apply = old.machine._apply
@@ -151,12 +162,14 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.cluster.result(old.serving.query_encoded(Account.balance(), 1, stale=False)), b"\x0a")
         recorded.callback(None)
 
+    @pytest.mark.slow
     def test_failed_release_lets_the_leading_one_answer(self) -> None:
         failed = self.deploy_a_bug(2)
         self.assertEqual(self.query(Account.balance(), failed), BALANCE)
         self.assertEqual(self.cluster.result(failed.wait_until(Account.balance())), BALANCE)
         self.assertEqual(self.cluster.result(self.client_query(failed, {"balance": {}})), BALANCE)
 
+    @pytest.mark.slow
     def test_query_that_waits_for_the_leading_release_ends_with_its_node(self) -> None:
         old = self.migrate()
         self.cluster.stop(2)
@@ -192,6 +205,7 @@ class TrafficTestCase(DeployTestCase):
 
 
 class WindowTests(TrafficTestCase):
+    @pytest.mark.slow
     def test_many_small_queries_are_under_way_at_once_but_only_few_large_ones_that_follow(self) -> None:
         for _ in range(2):
             self.burst(300, 1)
@@ -200,6 +214,7 @@ class WindowTests(TrafficTestCase):
             self.assertEqual(self.most_open, FIRST_WINDOW)
         self.assertEqual(self.requests[QueryRequest], 2 * (300 + 20))
 
+    @pytest.mark.slow
     def test_results_that_wait_to_be_decoded_hold_further_queries_back(self) -> None:
         _ = self.old.serving.convert(lambda: spend(1), 1, 5, ConversionStep(is_query=True))
         queries = [self.old.query(Account.echo(b"x", 4_000_000)).addCallback(len) for _ in range(12)]
@@ -233,6 +248,7 @@ class WindowTests(TrafficTestCase):
             lambda call: Deferred() if "crawl" in repr(call.query) else answer(call),
         )
 
+    @pytest.mark.slow
     def test_slow_queries_that_go_to_the_next_leader_hold_no_others_back(self) -> None:
         self.hold_crawls(self.leader)
         self.hold_crawls(self.install(1, "cents", Faults))
@@ -245,6 +261,7 @@ class WindowTests(TrafficTestCase):
             self.assertEqual(self.cluster.result(self.old.query(Account.balance(), timeout=1)), BALANCE)
         self.assertEqual(self.failures(slow), 3)
 
+    @pytest.mark.slow
     def test_slow_query_that_is_sent_again_holds_no_other_back(self) -> None:
         self.hold_crawls(self.leader)
         slow = self.old.query(Faults.crawl(1))
@@ -259,6 +276,7 @@ class WindowTests(TrafficTestCase):
         self.burst(100, 1)
         self.assertEqual(self.most_open, FIRST_WINDOW)
 
+    @pytest.mark.slow
     def test_result_or_refusal_above_the_limit_fails_once(self) -> None:
         for query, what in ((Account.echo(b"x", 40_000_000), "result"), (Faults.refuse(40_000_000), "refusal")):
             error = self.cluster.error(self.old.query(query), zc.ConversionError)
@@ -267,13 +285,16 @@ class WindowTests(TrafficTestCase):
 
 
 class SenderTests(TrafficTestCase):
+    @pytest.mark.slow
     def test_refusal_has_the_class_of_the_application(self) -> None:
         self.cluster.error(self.old.query(Faults.refuse(1)), NoEntry)
 
+    @pytest.mark.slow
     def test_query_that_may_not_be_forwarded_is_refused(self) -> None:
         asking = self.old.serving._reads.ask(Account.balance(), 1, False, False, False, has_read_index=True)
         self.cluster.error(asking, NotLeader)
 
+    @pytest.mark.slow
     def test_number_and_size_of_waiting_queries_are_limited(self) -> None:
         queries = processor_of(self.old)._forwarded
         self.patch(queries, "_config", attrs.evolve(queries._config, _max_pending_reads=3))
@@ -283,6 +304,7 @@ class SenderTests(TrafficTestCase):
         self.patch(_forwarded_queries, "MAX_PROPOSAL_BYTES", 100)
         self.cluster.error(self.old.query(Account.echo(bytes(100))), zc.ConversionError)
 
+    @pytest.mark.slow
     def test_queries_that_have_waited_for_their_member_to_catch_up_are_not_refused(self) -> None:
         let_through = self.hold_changes(self.old.machine)
         self.propose(Account.deposit(1))
@@ -291,6 +313,7 @@ class SenderTests(TrafficTestCase):
         let_through(9)
         self.assertEqual(self.cluster.result(gatherResults(queries)), [BALANCE + 1] * 20)
 
+    @pytest.mark.slow
     def test_only_an_overload_or_a_timeout_at_the_leader_ends_a_query(self) -> None:
         processor = processor_of(self.leader)
         answer, errors = processor._answer_here, [Overloaded("queries", 1), NodeStopped(), DeadlineExceeded("query", 1)]
@@ -306,6 +329,7 @@ class SenderTests(TrafficTestCase):
         self.cluster.error(self.cluster.leader().query(Account.balance(), timeout=1), DeadlineExceeded)
         self.assertEqual(self.requests[QueryRequest], 0)
 
+    @pytest.mark.slow
     def test_live_query_is_forwarded_at_most_twenty_times_a_second(self) -> None:
         self.addCleanup(Follower(self.old.watch(Account.balance())).cancel)
         for _ in range(20):
@@ -318,6 +342,7 @@ class LeaderTests(TrafficTestCase):
         envelope = replace(envelope_from(self.old, node), **sender)
         return node.raft_service.handle(envelope, QueryRequest(cbor.dumps({method: {}}), index, 1000))
 
+    @pytest.mark.slow
     def test_only_the_leading_release_answers_and_only_from_committed_entries(self) -> None:
         index = self.leader.metrics().commit_index
         asked = [self.ask(self.leader, index), self.ask(self.leader, index + 9), self.ask(self.nodes[1])]
@@ -326,6 +351,7 @@ class LeaderTests(TrafficTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.result(self.ask(self.leader)).error, "not_leader")
 
+    @pytest.mark.slow
     def test_query_is_not_forwarded_again_if_a_migration_overtakes_it_at_the_leader(self) -> None:
         processor, answered = processor_of(self.leader), Deferred[bytes]()
         self.patch(processor._forwarded, "_answer_here", lambda call: answered)
@@ -335,9 +361,11 @@ class LeaderTests(TrafficTestCase):
         answered.callback(b"\x00")
         self.assertEqual(self.successResultOf(asked).error, "not_leader")
 
+    @pytest.mark.slow
     def test_node_that_is_no_member_gets_no_result(self) -> None:
         self.cluster.error(self.ask(self.leader, sender_id=9, sender_incarnation=bytes(16)), PeerRefused)
 
+    @pytest.mark.slow
     def test_release_fails_if_it_does_not_know_the_forwarded_queries_of_the_former_one(self) -> None:
         self.deploy(2, "cents", Faults, probation=0)
         leader = self.deploy(2, "cents", Faults, OtherEcho)
@@ -357,6 +385,7 @@ class AbandonedQueryTests(TrafficTestCase):
             self.failureResultOf(each, CancelledError)
         self.cluster.run(0.2)
 
+    @pytest.mark.slow
     def test_leader_ends_the_queries_whose_callers_have_left_and_no_others(self) -> None:
         for _ in range(2):
             *abandoned, wanted = self.crawl(1, 2, 3, 4)
@@ -365,6 +394,7 @@ class AbandonedQueryTests(TrafficTestCase):
             self.assertEqual(self.cluster.result(wanted, seconds=8), 4)  # crawl returns its argument
         self.assertEqual((self.requests[QueryRequest], self.requests[AbandonRequest]), (2 * 4, 2))
 
+    @pytest.mark.slow
     def test_query_ends_although_another_caller_or_member_still_waits_for_an_equal_one(self) -> None:
         abandoned, wanted = self.crawl(1, 1)
         self.cancel([abandoned])
@@ -395,6 +425,7 @@ class AdditiveChangeTests(DeployTestCase):
 
 
 class FloodTests(DeployTestCase):
+    @pytest.mark.slow
     def test_queries_that_cannot_have_their_turn_in_time_are_refused(self) -> None:
         self.deploy(2, "cents", SlowBalance)
         queries = [self.nodes[3].query(Account.balance(), timeout=2) for _ in range(300)]
@@ -407,6 +438,7 @@ class FloodTests(DeployTestCase):
 class DatabaseTests(FieldsTests):
     base = Database
 
+    @pytest.mark.slow
     def test_query_that_is_cancelled_during_a_migration_is_not_forwarded(self) -> None:
         old, thread = self.nodes[3], HeldExecutor()
         old.machine._jobs._query_threads[:] = [thread]
@@ -418,6 +450,7 @@ class DatabaseTests(FieldsTests):
         thread.release_all()
         old.machine._jobs._query_threads.clear()
 
+    @pytest.mark.slow
     def test_query_that_has_waited_for_a_thread_during_a_migration_is_forwarded(self) -> None:
         old, thread = self.nodes[3], HeldExecutor()
         old.machine._jobs._query_threads[:] = [thread]
@@ -428,6 +461,7 @@ class DatabaseTests(FieldsTests):
         old.machine._jobs._query_threads.clear()
         self.assertEqual((self.cluster.result(query), old.metrics().problems), (BALANCE, ()))
 
+    @pytest.mark.slow
     def test_operator_can_read_while_the_leading_release_is_away(self) -> None:
         old = self.migrate()
         self.cluster.stop(2)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from prometheus_client.core import GaugeMetricFamily
 
 import zlayer_consensus as zc
@@ -64,6 +65,7 @@ class IndexBuilderTests(ClassTestCase):
         self.cluster.run(12)
         self.cluster.result(node.wait.ready())
 
+    @pytest.mark.slow
     def test_member_counts_for_a_majority_while_it_builds_but_is_neither_ready_nor_handed_the_lead(self) -> None:
         leader = self.fill(Indexed, 1, 2, 3)
         builder = self.restart(2)
@@ -83,6 +85,7 @@ class IndexBuilderTests(ClassTestCase):
         self.assertIn("node 2 has yet to index 300 items", str(self.lines))
         self.assertIn("node 2 has built its indexes in 12 s", str(self.lines))
 
+    @pytest.mark.slow
     def test_member_that_wins_an_election_while_it_builds_hands_over(self) -> None:
         self.fill(Indexed, 1, 2, 3)
         builder = self.restart(2)
@@ -95,6 +98,7 @@ class IndexBuilderTests(ClassTestCase):
         self.propose(Plain.put([1], 1))
         self.assertEqual((self.cluster.leader().node_id, builder.metrics().not_ready), (3, _BUILDING))
 
+    @pytest.mark.slow
     def test_only_voter_holds_calls_and_the_cluster_time_while_it_builds(self) -> None:
         self.fill(Indexed, 1)
         node = self.restart(1)
@@ -106,6 +110,7 @@ class IndexBuilderTests(ClassTestCase):
         self.ready(node)
         self.assertEqual(self.query(Plain.keys(1)), [0])
 
+    @pytest.mark.slow
     def test_release_with_a_new_index_is_on_probation_only_after_it_is_built_and_can_be_rolled_back(self) -> None:
         self.fill(Plain, 1, 2, 3)
         builder = self.restart(2, Indexed, probation=30)
@@ -123,6 +128,7 @@ class IndexBuilderTests(ClassTestCase):
         self.propose(Plain.put([1], 1))
         self.assertEqual(self.query(Plain.keys(1), old), [0, 1])
 
+    @pytest.mark.slow
     def test_new_member_indexes_the_snapshot_of_the_leader(self) -> None:
         leader = self.fill(Indexed, 1)
         self.cluster.result(leader.snapshot())
@@ -142,6 +148,7 @@ class IndexBuilderTests(ClassTestCase):
         self.ready(node)
         self.assertEqual([each.samples[0].value for each in reports.metrics(node.metrics(), set())], [CARDS])
 
+    @pytest.mark.slow
     def test_query_that_is_queued_when_a_snapshot_arrives_waits_for_the_indexes(self) -> None:
         leader = self.fill(Indexed, 1, 2, 3, max_in_snapshot_log_to_keep=0)
         self.cluster.isolate(builder := self.cluster.nodes[2])

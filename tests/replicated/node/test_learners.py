@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from zlayer_consensus.errors import MemberUnfit
@@ -22,6 +24,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.cluster.run(2)
         return node
 
+    @pytest.mark.slow
     def test_learner_that_differs_only_in_its_source_is_ready_and_answers(self) -> None:
         node = self.learner("settings")
         self.assertEqual(node.metrics().not_ready, "")
@@ -30,12 +33,14 @@ class FieldsLearnerTests(DeployTestCase):
         self.assertEqual(self.cluster.result(waiting), 1)
         self.assertEqual(self.cluster.result(self.client_query(node, {"balance": {}})), 15)
 
+    @pytest.mark.slow
     def test_such_a_learner_goes_on_while_the_voters_get_other_declarations(self) -> None:
         node = self.learner("settings")
         for balance, traits in ((BALANCE + 1, [Notes]), (BALANCE + 2, ["cents"])):
             self.propose(Account.deposit(1), self.deploy(2, *traits))
             self.assertEqual((self.query(Account.balance(), node), node.metrics().not_ready), (balance, ""))
 
+    @pytest.mark.slow
     def test_old_bug_that_only_a_learner_has_met_does_not_fail_the_release_to_which_it_forwards(self) -> None:
         node, queries = self.learner(), [Account.balance(each % 3) for each in range(60)]
         self.failures([node.query(each) for each in queries])
@@ -44,6 +49,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.cluster.run(0.3)
         self.assertEqual(release_of(new).failure, "")
 
+    @pytest.mark.slow
     def test_failures_of_an_untried_release_at_a_learner_do_not_excuse_it(self) -> None:
         node = self.learner("bug")
         self.assertEqual(self.failures([node.query(Account.balance()) for _ in range(5)]), 5)
@@ -51,6 +57,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.failures([new.query(Account.balance()) for _ in range(5)])
         self.cluster.until(lambda: bool(release_of(new).failure), 1)
 
+    @pytest.mark.slow
     def test_live_query_ends_when_a_rollback_has_written_to_the_former_field(self) -> None:
         self.deploy(2, "cents")
         waiting = self.learner("cents").wait_until(Account.balance(heirs=15))
@@ -65,6 +72,7 @@ class FieldsLearnerTests(DeployTestCase):
         self.cluster.result(self.cluster.leader().add_voter(4, node.peer_address))
         self.cluster.until(lambda: release_of(node).probation_seconds is not None)
 
+    @pytest.mark.slow
     def test_learner_whose_own_release_has_failed_is_not_ready_and_does_not_run_it(self) -> None:
         self.deploy_a_bug(2)
         node = self.learner("bug")

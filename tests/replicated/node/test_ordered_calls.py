@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 
 import zlayer_consensus as zc
@@ -96,6 +97,7 @@ class OrderTests(WithClass, ordered_calls.OrderCases):
         self.assertEqual(self.cluster.result(after, 0.5), [3])
         self.assert_notes([1, 2, 3])
 
+    @pytest.mark.slow
     def test_slow_leader_gets_repetitions_ever_more_rarely(self) -> None:
         sent: list[float] = []
 
@@ -111,6 +113,7 @@ class OrderTests(WithClass, ordered_calls.OrderCases):
         self.assertEqual(self.cluster.result(call), [1])
         self.assertIn(len(sent), range(2, 6))  # with constant pauses, a minute would have many more
 
+    @pytest.mark.slow
     def test_members_drop_the_replies_that_the_caller_has_received(self) -> None:
         self.cluster.result(self.call(range(2000)))
         self.cluster.settle()
@@ -125,6 +128,7 @@ class SessionTests(WithClass, ordered_calls.SessionCases):
         processor: Any = parts(self.leader).processor
         self.patch(processor.evaluator, "_refusal", lambda _: left.pop(0) if left else None)
 
+    @pytest.mark.slow
     def test_call_that_was_overtaken_takes_no_effect_in_a_new_session(self) -> None:
         self.begin(max_sessions=1)
         self.refuse(zc.NotLeader(None))  # as for a void entry
@@ -160,6 +164,7 @@ class SharedEntryTests(WithClass):
     def setUp(self) -> None:
         self.begin()
 
+    @pytest.mark.slow
     def test_calls_share_entries_and_subscribers_still_get_each(self) -> None:
         changes: list[Any] = []
         self.other.on_state_change(changes.append)
@@ -170,11 +175,13 @@ class SharedEntryTests(WithClass):
             [(each.command, each.result) for each in applied][-200:], [(Notes.note(n), n + 1) for n in range(200)]
         )
 
+    @pytest.mark.slow
     def test_large_results_among_small_ones_reach_their_callers_at_a_follower(self) -> None:
         sizes = [10, 300_000, 10, 2000, 300_000] * 4
         results = self.cluster.result(propose_all(self.follower, map(Notes.large, sizes)))
         self.assertEqual(results, [bytes([number]) * size for number, size in enumerate(sizes, 1)])
 
+    @pytest.mark.slow
     def test_ids_from_the_context_rise_across_snapshots_restarts_and_leaders(self) -> None:
         ids: list[int] = []
         for _ in range(3):

@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred, gatherResults
 
 import zlayer_consensus as zc
@@ -83,12 +84,15 @@ class OverloadTests(ClassTestCase):
         self.assertGreater(outcomes["ok"], 95)  # the leader can run 100 in that time
         self.assertEqual((len(RUNS), self.query(Work.count())), (outcomes["ok"], outcomes["ok"]))
 
+    @pytest.mark.slow
     def test_leader_goes_on_at_its_capacity_and_refuses_the_other_commands(self) -> None:
         self.overload(self.leader)
 
+    @pytest.mark.slow
     def test_commands_of_a_follower_succeed_or_are_definitely_refused(self) -> None:
         self.overload(self.follower)
 
+    @pytest.mark.slow
     def test_commands_of_a_follower_that_are_not_repeated_succeed_or_are_definitely_refused(self) -> None:
         self.overload(self.follower, retry=False)
 
@@ -97,6 +101,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(2.6)  # five have run, so the leader knows what they cost
         return calls
 
+    @pytest.mark.slow
     def test_command_is_refused_at_once_only_if_its_own_timeout_is_too_short(self) -> None:
         calls = self.fill_queue()
         refused = self.leader.propose(Work.run(0.05), retry=False)
@@ -109,6 +114,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.error(calls.pop(1), Overloaded)
         self.assertEqual(self.outcomes(calls), {"ok": 2})
 
+    @pytest.mark.slow
     def test_ordered_call_of_a_follower_is_refused_in_time_between_calls_with_more_time(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = [*self.fill_queue(), self.follower.propose(Work.run(0), timeout=60)]
@@ -117,11 +123,13 @@ class OverloadTests(ClassTestCase):
         self.assert_refusal_does_not_wait_for_a_command_with_more_time()
         self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
+    @pytest.mark.slow
     def test_command_is_refused_in_time_at_a_follower_that_has_had_only_refusals(self) -> None:
         self.fill_queue()
         self.cluster.error(self.follower.propose(Work.run(0), retry=False), Overloaded)
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
 
+    @pytest.mark.slow
     def test_command_is_refused_in_time_at_a_follower_with_many_requests_in_flight(self) -> None:
         calls = self.fill_queue()
         for _ in range(3):  # each of these timeouts gets a request of its own
@@ -130,23 +138,27 @@ class OverloadTests(ClassTestCase):
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
         self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
+    @pytest.mark.slow
     def test_command_is_refused_in_time_behind_a_burst_at_a_follower_that_was_idle(self) -> None:
         calls = [self.follower.propose(Work.run(0.1), timeout=60, retry=False) for _ in range(50)]
         self.assert_refusal_does_not_wait_for_a_command_with_more_time(retry=False)
         self.assertEqual(self.outcomes(calls), {"ok": 50})
 
+    @pytest.mark.slow
     def test_ordered_call_is_refused_in_time_behind_a_burst_at_a_follower_that_was_idle(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = [self.follower.propose(Work.run(0.1), timeout=60) for _ in range(50)]
         self.cluster.error(self.follower.propose(Work.run(0), timeout=2), Overloaded)
         self.assertEqual(self.outcomes(calls), {"ok": 50})
 
+    @pytest.mark.slow
     def test_result_of_an_ordered_call_does_not_wait_for_a_burst_with_more_time(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = [self.follower.propose(Work.run(0), timeout=2)]
         calls += [self.follower.propose(Work.run(0.1), timeout=60) for _ in range(50)]
         self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
+    @pytest.mark.slow
     def test_lost_reply_does_not_hold_up_ordered_calls_whose_timeouts_alternate(self) -> None:
         self.propose(Work.run(0), self.follower)
         link = self.cluster.network.link(*(self.cluster.address(each.node_id) for each in (self.follower, self.leader)))
@@ -157,6 +169,7 @@ class OverloadTests(ClassTestCase):
         calls += [self.follower.propose(Work.run(0), timeout=each) for each in (60, 2) * 50]
         self.assertEqual(self.outcomes(calls), {"ok": len(calls)})
 
+    @pytest.mark.slow
     def test_calls_whose_timeouts_alternate_share_a_slow_round_trip_when_an_overload_is_over(self) -> None:
         self.cluster.network.default.delay = (0.1, 0.1)
         self.propose(Work.run(0), self.follower)
@@ -166,6 +179,7 @@ class OverloadTests(ClassTestCase):
         calls = [self.follower.propose(Work.run(0), timeout=each) for each in (10, 0.7) * 5]
         self.assertEqual(self.outcomes(calls), {"ok": 10})
 
+    @pytest.mark.slow
     def test_repetition_of_a_waiting_call_is_not_refused(self) -> None:
         session = self.cluster.result(self.leader.register_session())
         self.fill_queue()
@@ -173,6 +187,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.error(self.leader.propose(Work.run(0.05), session=session, sequence=1), DeadlineExceeded)
         self.assertEqual(self.cluster.result(first), QUEUED + 1)
 
+    @pytest.mark.slow
     def test_follower_that_has_seen_a_refusal_still_repeats_a_call_whose_reply_is_lost(self) -> None:
         self.propose(Work.run(0), self.follower)
         calls = self.fill_queue()
@@ -185,12 +200,14 @@ class OverloadTests(ClassTestCase):
         link.reply_loss = 0
         self.assertEqual(self.cluster.result(call, 10), QUEUED + 2)  # with the first call and this one
 
+    @pytest.mark.slow
     def test_command_of_an_operator_is_not_refused(self) -> None:
         calls = self.fill_queue()
         cancelling = Work._zconsensus_change_timer("anna", "cancel", "")
         self.cluster.error(self.leader.propose(cancelling, retry=False), DeadlineExceeded)
         self.assertEqual(self.outcomes(calls), {"ok": QUEUED})
 
+    @pytest.mark.slow
     def test_tasks_start_and_end_before_the_commands_that_wait(self) -> None:
         calls = [self.leader.propose(Work.enqueue(20), retry=False), *self.fill_queue()]
         self.assertEqual((calls[0].called, self.leader.metrics().tasks), (True, {}))
@@ -209,6 +226,7 @@ class OverloadTests(ClassTestCase):
         self.assertEqual(node.metrics().tasks, {})
         self.assertIn("ok", self.outcomes(callers))
 
+    @pytest.mark.slow
     def test_tasks_leave_half_of_the_time_to_commands_that_wait(self) -> None:
         evaluate = Draft.evaluate
 
@@ -224,6 +242,7 @@ class OverloadTests(ClassTestCase):
         self.assertIn(len(RUNS), range(65, 90))  # half of the 3 s is enough for 75
         self.assertEqual(self.outcomes(calls), {"ok": 150})
 
+    @pytest.mark.slow
     def test_task_whose_start_cannot_be_recorded_is_reported_until_it_starts(self) -> None:
         self.cluster.settle()
         let_through = self.hold_changes(self.leader.machine)
@@ -235,6 +254,7 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(0.5)
         self.assertEqual(problems_of(self.leader, "tasks_late"), {})
 
+    @pytest.mark.slow
     def test_task_runs_although_applying_takes_longer_than_the_timeout_of_proposals(self) -> None:
         self.cluster.settle()
         let_through = self.hold_changes(self.leader.machine)
@@ -245,11 +265,13 @@ class OverloadTests(ClassTestCase):
             let_through(1)
         self.assertEqual(self.leader.metrics().tasks, {})
 
+    @pytest.mark.slow
     def test_slow_calls_get_no_later_burst_of_their_method_refused(self) -> None:
         for _ in range(5):
             self.propose(Work.run(1))
         self.assertEqual(self.outcomes([self.leader.propose(Work.run(0.001)) for _ in range(200)]), {"ok": 200})
 
+    @pytest.mark.slow
     def test_cost_of_a_method_is_forgotten_after_a_while(self) -> None:
         for _ in range(5):
             self.propose(Work.run(1))
@@ -273,6 +295,7 @@ class OverloadTests(ClassTestCase):
         self.propose(Work.run(4))
         self.assertEqual(self.outcomes([self.leader.propose(Work.run(0)) for _ in range(300)]), {"ok": 300})
 
+    @pytest.mark.slow
     def test_burst_of_quick_calls_after_a_slow_one_is_not_run_in_small_batches(self) -> None:
         self.propose(Work.run(1))
         before = self.leader.metrics().last.index
@@ -299,11 +322,13 @@ class OverloadTests(ClassTestCase):
         self.cluster.run(2)
         self.assertEqual(RUNS, [0, 2])
 
+    @pytest.mark.slow
     def test_call_that_the_worker_has_not_started_at_the_time_limit_runs_in_the_next_batch(self) -> None:
         spend(6, can_be_interrupted=False)
         self.assertEqual(self.cluster.result(self.leader.propose(Work.run(0), timeout=20, retry=False)), 1)
         self.assertEqual(RUNS, [0])
 
+    @pytest.mark.slow
     def test_call_that_is_known_not_to_have_run_is_not_recorded_as_failed_at_the_time_limit(self) -> None:
         session = self.cluster.result(self.leader.register_session())
         spend(2)
@@ -322,6 +347,7 @@ class OverloadTests(ClassTestCase):
 
 
 class DatabaseTests(ClassTestCase):
+    @pytest.mark.slow
     def test_quick_commands_go_on_under_overload_although_each_batch_takes_a_long_round_trip(self) -> None:
         leader, random = self.start(Database, 1, 2, 3), Random(3)
         self.cluster.network.default.delay = (0.08, 0.12)

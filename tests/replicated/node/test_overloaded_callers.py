@@ -68,6 +68,7 @@ class FollowerTests(FloodTestCase):
     def setUp(self) -> None:
         self.begin()
 
+    @pytest.mark.slow
     def test_commands_go_on_at_the_capacity_of_the_leader(self) -> None:
         self.flood(self.follower, 8, [2])
 
@@ -75,13 +76,16 @@ class FollowerTests(FloodTestCase):
     def test_commands_with_the_default_timeout_go_on_during_a_long_flood(self) -> None:
         self.flood(self.follower, 40, [10])
 
+    @pytest.mark.slow
     def test_large_commands_that_share_batches_are_refused_in_time(self) -> None:
         self.flood(self.follower, 8, [2], padding=70_000)
 
+    @pytest.mark.slow
     def test_large_commands_that_queue_at_the_follower_are_refused_there_and_reported(self) -> None:
         self.flood(self.follower, 8, [2], padding=600_000)
         self.assertEqual(len(problems_of(self.follower, "too_many_commands")), 1)
 
+    @pytest.mark.slow
     def test_refusal_of_a_hurried_command_does_not_wait_for_patient_ones(self) -> None:
         self.flood(self.follower, 6, [10, 10, 10, 1.5], retry=False)
 
@@ -98,15 +102,19 @@ class FollowerTests(FloodTestCase):
         self.assertEqual((set(names[::2]), set(names[1::2])), ({"ok", "Overloaded"}, {"ok"}), Counter(names))
         self.assertEqual(self.propose(Mill.grind(0)), names.count("ok") + 2)
 
+    @pytest.mark.slow
     def test_outcomes_are_definite_if_short_and_long_timeouts_alternate_in_bursts(self) -> None:
         self.bursts(4)
 
+    @pytest.mark.slow
     def test_outcomes_of_such_bursts_are_definite_without_a_session_too(self) -> None:
         self.bursts(2, retry=False)
 
+    @pytest.mark.slow
     def test_outcomes_of_such_bursts_are_definite_if_the_batches_are_large(self) -> None:
         self.bursts(2, padding=2000)
 
+    @pytest.mark.slow
     def test_results_of_slow_batches_arrive_in_the_order_of_their_calls_and_none_waits_for_a_later_one(self) -> None:
         self.propose(Mill.grind(0), self.follower)
         self.cluster.network.default.delay = 0.01, 0.01  # no message overtakes another, as on a stream
@@ -267,6 +275,7 @@ class ClientTests(FloodTestCase, ConnectionsTestCase):
             _ = self.leader.propose(Mill.grind(1), timeout=10).addErrback(lambda _: None)
             self.cluster.run(0.5)
 
+    @pytest.mark.slow
     def test_command_with_a_long_timeout_gets_through_a_flood_of_commands_with_shorter_ones(self) -> None:
         client = self.client(self.leader)
         self.cluster.result(client.propose(Mill.grind(0)))
@@ -276,6 +285,7 @@ class ClientTests(FloodTestCase, ConnectionsTestCase):
         self.successResultOf(gatherResults(patient, consumeErrors=True))
         self.cluster.run(10)
 
+    @pytest.mark.slow
     def test_command_that_waits_in_a_long_queue_has_time_for_another_member_if_the_leader_hangs(self) -> None:
         client = self.client(self.leader, *self.cluster.followers())
         self.cluster.result(client.propose(Mill.grind(0)))
@@ -303,5 +313,6 @@ class ClientTests(FloodTestCase, ConnectionsTestCase):
     def test_outcome_stays_unknown_if_all_repetitions_of_a_lost_attempt_are_refused(self) -> None:
         self.cluster.error(self.lose_first_reply(100), OutcomeUnknown)
 
+    @pytest.mark.slow
     def test_command_with_an_unknown_outcome_is_repeated_until_its_timeout(self) -> None:
         self.assertEqual(self.cluster.result(self.lose_first_reply(8)), 2)

@@ -186,6 +186,7 @@ class ProbationTests(BankTestCase):
     def test_calls_of_a_removed_method_fail_a_release(self) -> None:
         self.assertIn("last with UnknownCall", release_of(self.deploy_a_bug(Closed)).failure)
 
+    @pytest.mark.slow
     def test_refusals_and_failures_that_are_as_frequent_as_before_do_not_fail_a_release(self) -> None:
         calls = [Bank.deposit(euros) for euros in (0, 1, -1, -1, -1)] * 15
         self.failures(*calls)
@@ -194,6 +195,7 @@ class ProbationTests(BankTestCase):
         self.assertEqual(self.failures(*calls), 4 * 15)  # the failures and the refusals
         self.assertEqual((new.is_leader, release_of(new).failure), (True, ""))
 
+    @pytest.mark.slow
     def test_failures_of_a_failed_release_do_not_excuse_the_next_one(self) -> None:
         self.deploy_a_bug()
         self.deploy(self.other, StillBuggy)
@@ -234,6 +236,7 @@ class MigrationTests(BankTestCase):
         self.deploy(self.one, Bank)
         self.assertEqual(self.failures(Bank.deposit(2)), 0)
 
+    @pytest.mark.slow
     def test_writes_wait_while_the_only_member_with_a_migration_is_cut_off(self) -> None:
         new = self.deploy(self.one, Cents)
         self.cluster.isolate(new)
@@ -250,12 +253,14 @@ class MigrationTests(BankTestCase):
         self.cluster.result(self.old.remove_member(self.one))
         self.assertEqual(self.failures(Bank.deposit(2)), 0)
 
+    @pytest.mark.slow
     def test_failed_release_goes_on_leading_after_its_migration_until_it_is_rolled_back(self) -> None:
         new = self.deploy(self.one, BuggyCents)
         self.assertEqual(self.failures(*[Bank.deposit(1)] * 10), 10)
         self.assertEqual((new.is_leader, release_of(new).failed_method), (True, "deposit"))
         self.roll_back()
 
+    @pytest.mark.slow
     def test_deploy_after_a_rollback_with_writes_needs_another_migration(self) -> None:
         self.deploy(self.one, Cents)
         self.roll_back()
@@ -303,6 +308,7 @@ class MigrationTests(BankTestCase):
         error = self.cluster.error(self.restart(self.one, Cents).wait.ready(), MemberUnfit)
         self.assertIn("cannot run while the disk of node", error.reason)
 
+    @pytest.mark.slow
     def test_members_whose_migration_waits_for_their_full_disks_do_not_pass_the_lead_around(self) -> None:
         for node_id in (1, 2, 3):
             self.kill(node_id)
@@ -349,12 +355,14 @@ class ElectionTests(ClassTestCase):
         self.cluster.until(lambda: node.is_leader)
         return node
 
+    @pytest.mark.slow
     def test_stale_release_does_not_take_over(self) -> None:
         self.start(TwoTables, 1, 2, 3)
         stale = self.elect(OneTable, TwoTables)
         self.cluster.run(2)
         self.assertEqual((stale.is_leader, release_of(stale).number), (False, 0))
 
+    @pytest.mark.slow
     def test_failed_release_runs_no_command(self) -> None:
         self.start(Bank, 1, 2, 3)
         new = self.restart(1, Buggy, probation=30)

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
 import zlayer_consensus as zc
@@ -50,6 +51,7 @@ class FieldsTests(ClassTestCase):
         names = self.cluster.result(gatherResults(calls))
         return Counter(names)
 
+    @pytest.mark.slow
     def test_member_goes_on_at_its_capacity_refuses_the_other_queries_and_says_so(self) -> None:
         calls = []
         for _ in range(120):

@@ -167,6 +167,7 @@ class DeployTests(ReleaseTestCase):
         self.propose(First.hold("A1"))
         self.one, self.other = self.follower_ids()
 
+    @pytest.mark.slow
     def test_new_method_works_as_soon_as_its_first_member_is_ready_and_cancels_a_timer_of_the_old_release(self) -> None:
         new = self.deploy(self.one, Second)
         self.assertTrue(new.is_leader)
@@ -174,6 +175,7 @@ class DeployTests(ReleaseTestCase):
         self.assertEqual(self.query(First.count(), self.leader), 1)
         self.assertEqual([node.metrics().release.number for node in (self.leader, new)], [1, 2])  # type: ignore[union-attr]
 
+    @pytest.mark.slow
     def test_member_without_a_majority_serves_stale_reads_only_with_a_recorded_release(self) -> None:
         self.cluster.settle()
         self.cluster.stop(self.other)
@@ -188,6 +190,7 @@ class DeployTests(ReleaseTestCase):
         self.restart(self.other, Second)
         self.assertEqual(self.cluster.result(waiting), 1)
 
+    @pytest.mark.slow
     def test_follower_does_not_take_a_takeover_for_the_empty_entry_that_it_has_forwarded(self) -> None:
         self.patch(_takeover, "TAKEOVER", b"")  # as version 0.4.0 writes it
         follower = self.cluster.nodes[self.other]
@@ -199,6 +202,7 @@ class DeployTests(ReleaseTestCase):
         self.cluster.outcome(drops_replies)
         self.assertEqual((self.cluster.leader().node_id, follower.metrics().stopped), (self.one, False))
 
+    @pytest.mark.slow
     def test_argument_that_equals_the_old_default_keeps_its_value_and_an_omitted_one_gets_the_new_default(self) -> None:
         self.propose(First.hold("A2", expires=15))
         new, expired = self.deploy(self.one, Second), list[Any]()
@@ -210,6 +214,7 @@ class DeployTests(ReleaseTestCase):
         self.cluster.until(lambda: bool(expired))
         self.assertEqual(expired[0].result, OLD_TTL)
 
+    @pytest.mark.slow
     def test_newest_release_leads_again_after_an_election_before_an_older_one_runs_a_command(self) -> None:
         first, second = self.deploy(self.one, Second), self.deploy(self.other, Second)
         self.cluster.isolate(first)
@@ -221,6 +226,7 @@ class DeployTests(ReleaseTestCase):
         self.assertTrue(self.cluster.result(call))
         self.assertTrue(second.is_leader)
 
+    @pytest.mark.slow
     def test_handovers_go_to_the_newest_release_and_a_transfer_to_an_older_one_is_refused(self) -> None:
         first, second = self.deploy(self.one, Second), self.deploy(self.other, Second)
         self.cluster.run(1)
@@ -230,6 +236,7 @@ class DeployTests(ReleaseTestCase):
         self.cluster.stop(first.node_id)
         self.assertEqual((self.cluster.leader(), second.term), (second, term + 1))
 
+    @pytest.mark.slow
     def test_rollback_keeps_the_data_and_the_timers_that_the_old_release_does_not_know(self) -> None:
         self.propose(Second.buy("A1"), self.deploy(self.one, Second))
         self.deploy(self.one, First)
@@ -242,6 +249,7 @@ class DeployTests(ReleaseTestCase):
             (self.cluster.result(new.read_state(lambda shop: shop.sold)), new.metrics().pending_timers), (1, 1)
         )
 
+    @pytest.mark.slow
     def test_learner_with_a_new_release_is_not_ready_and_its_new_call_is_unknown(self) -> None:
         learner = self.restart(4, Second)
         self.cluster.result(self.leader.add_learner(4, learner.peer_address))
@@ -251,6 +259,7 @@ class DeployTests(ReleaseTestCase):
         self.deploy(self.one, Second)
         self.cluster.result(learner.wait.ready())
 
+    @pytest.mark.slow
     def test_repetition_of_a_call_that_the_leader_does_not_know_fails_too(self) -> None:
         learner = self.restart(4, Second)
         self.cluster.result(self.leader.add_learner(4, learner.peer_address))
@@ -297,6 +306,7 @@ class DeployTests(ReleaseTestCase):
         )
         self.assertEqual(self.leader.metrics().methods["buy"].calls, 1)
 
+    @pytest.mark.slow
     def test_migration_runs_once_and_an_older_member_stays_ready(self) -> None:
         self.deploy(self.one, Renamed)
         new = self.deploy(self.other, Renamed)
@@ -305,6 +315,7 @@ class DeployTests(ReleaseTestCase):
         self.assertEqual(self.query(First.count(), self.leader), 1)
         self.cluster.error(self.leader.query(First.count(), stale=True), zc.CallFailed)
 
+    @pytest.mark.slow
     def test_failing_migration_changes_nothing_halts_the_rollout_and_is_not_tried_again(self) -> None:
         broken = self.restart(self.one, Broken)
         self.assert_unfit(broken, "hodls")
@@ -320,6 +331,7 @@ class DeployTests(ReleaseTestCase):
         self.kill(self.other)
         self.assertEqual((self.propose(First.hold("A2")), self.leader.is_leader), (OLD_TTL, True))
 
+    @pytest.mark.slow
     def test_commands_fail_at_once_and_cluster_time_stands_still_if_no_voter_is_fit(self) -> None:
         nodes = [self.restart(node_id, Broken) for node_id in (1, 2, 3)]
         for node in nodes:
@@ -344,6 +356,7 @@ class LongMigrationTests(ReleaseTestCase):
         self.cluster.result(propose_all(self.leader, [First.hold(f"A{number}") for number in range(100)]))
         self.one, self.other = self.follower_ids()
 
+    @pytest.mark.slow
     def test_migration_has_no_time_limit_and_commands_wait_while_cluster_time_stands_still(self) -> None:
         SLOW.append(8)
         new = self.restart(self.one, Renamed)
@@ -353,6 +366,7 @@ class LongMigrationTests(ReleaseTestCase):
         self.assertEqual((self.cluster.result(call), new.term), (["anna"] * 100, term))
         self.assertLess(parts(new).core.elapsed_ms - before, 1000)  # although the migration has taken 8 s
 
+    @pytest.mark.slow
     def test_parts_of_a_leader_that_is_killed_have_no_effect_and_no_snapshot_lies_between_parts(self) -> None:
         new = self.restart(self.one, Renamed)
         processor: Any = parts(self.leader).processor
@@ -368,6 +382,7 @@ class LongMigrationTests(ReleaseTestCase):
         self.restart(self.leader.node_id, First, kill=True)
         self.assertEqual(self.propose(Renamed.buyers(), self.deploy(self.one, Renamed)), ["anna"] * 100)
 
+    @pytest.mark.slow
     def test_migration_fails_unless_the_disk_has_twice_its_size_free(self) -> None:
         SLOW.append(0.05)
         new = self.restart(self.one, Renamed)
@@ -383,26 +398,31 @@ class DatabaseTests(ReleaseTestCase):
         self.propose(self.first.add("a"))
         self.one, self.other = self.follower_ids()
 
+    @pytest.mark.slow
     def test_old_code_runs_on_a_new_column_after_a_rollback(self) -> None:
         self.deploy(self.one, database(jobs=JOBS, priority=PRIORITY))
         self.deploy(self.one, self.first)
         self.propose(self.first.add("b"))
         self.assertEqual(self.query(self.first.rows()), [("a", 0), ("b", 0)])
 
+    @pytest.mark.slow
     def test_migration_that_is_merged_late_runs(self) -> None:
         self.deploy(self.one, database(jobs=JOBS, priority=PRIORITY))
         merged = database(jobs=JOBS, owner="ALTER TABLE jobs ADD COLUMN owner DEFAULT 'me'", priority=PRIORITY)
         self.assertEqual(self.query(merged.rows(), self.deploy(self.other, merged)), [("a", 0, "me")])
 
+    @pytest.mark.slow
     def test_edited_migration_makes_its_member_unfit_but_a_comment_does_not(self) -> None:
         self.deploy(self.one, database(jobs=f"-- the queue\n  {JOBS}"))
         self.assert_unfit(self.restart(self.one, database(jobs=JOBS.replace("TEXT", "BLOB"))), "jobs was edited")
 
+    @pytest.mark.slow
     def test_failing_statement_is_named_and_the_earlier_migrations_of_its_release_are_undone(self) -> None:
         broken = self.restart(self.one, database(jobs=JOBS, priority=PRIORITY, typo="DROP TABLE josb"))
         self.assert_unfit(broken, "DROP TABLE josb")
         self.assertEqual(self.query(self.first.rows(), self.leader), [("a",)])
 
+    @pytest.mark.slow
     def test_no_migration_runs_while_a_member_has_another_library(self) -> None:
         self.patch(self.cluster.nodes[self.other]._node.declaration, "library", "SQLite 1.0")
         new = self.restart(self.one, database(jobs=JOBS, priority=PRIORITY))
@@ -413,6 +433,7 @@ class DatabaseTests(ReleaseTestCase):
         self.assertEqual(self.query(self.first.rows(), self.cluster.nodes[self.other]), [("a", 0), ("b", 0)])
 
 
+@pytest.mark.slow
 def test_cluster_for_tests_takes_calls_of_both_classes_through_a_deploy_and_its_rollback() -> None:
     with Cluster[Any, Any, Any](First) as cluster:
         cluster.propose(First.hold("A1"))

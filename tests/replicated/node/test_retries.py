@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import pytest
+
 import zlayer_consensus as zc
 from tests.kits.cases import retries
 from tests.kits.simulated_nodes.classes import ClassTestCase
@@ -41,6 +43,7 @@ class WithClass(retries.CounterTestCase, ClassTestCase):
 
 
 class RetryTests(WithClass, retries.RetryCases):
+    @pytest.mark.slow
     def test_bug_of_a_repeated_command_is_its_result(self) -> None:
         self.cluster.error(self.lose_the_reply(Counter.add([])), zc.CallFailed)
 

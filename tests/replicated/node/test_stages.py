@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.defer import TimeoutError as TimedOut
 from twisted.internet.task import Clock
@@ -163,21 +164,27 @@ class SingleCallTests(StageTestCase):
             self.assertEqual(self.query(Notes.count("tested")), 3 if takes_effect else 0)
             del waiting
 
+    @pytest.mark.slow
     def test_queued_command_is_withdrawn_and_fails_definitely(self) -> None:
         self.check_stage(Stage.QUEUED, takes_effect=False, at_deadline=DeadlineExceeded)
 
+    @pytest.mark.slow
     def test_command_that_waits_for_a_leader_is_withdrawn_and_fails_definitely(self) -> None:
         self.check_stage(Stage.WAITING_FOR_LEADER, takes_effect=False, at_deadline=NotLeader)
 
+    @pytest.mark.slow
     def test_sent_command_goes_on_and_has_an_unknown_outcome(self) -> None:
         self.check_stage(Stage.SENT, takes_effect=True, at_deadline=OutcomeUnknown)
 
+    @pytest.mark.slow
     def test_answered_command_goes_on_and_gets_its_result_at_the_deadline(self) -> None:
         self.check_stage(Stage.ANSWERED, takes_effect=True, at_deadline=None)
 
+    @pytest.mark.slow
     def test_running_command_goes_on_and_has_an_unknown_outcome(self) -> None:
         self.check_stage(Stage.EVALUATING, takes_effect=True, at_deadline=OutcomeUnknown)
 
+    @pytest.mark.slow
     def test_appended_command_goes_on_and_has_an_unknown_outcome(self) -> None:
         self.check_stage(Stage.APPENDED, takes_effect=True, at_deadline=OutcomeUnknown)
 
@@ -221,6 +228,7 @@ class SingleCallTests(StageTestCase):
                 while batch:
                     self.assertEqual(self.cluster.result(batch.pop()), "tested")
 
+    @pytest.mark.slow
     def test_command_whose_entry_is_truncated_leaves_no_reference_cycle(self) -> None:
         with self.no_reference_cycles():
             self.cluster.isolate(self.leader)

@@ -63,6 +63,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.run(2, step=0.05)
         return sorted(node_id for node_id, node in self.nodes.items() if node.metrics().ready)
 
+    @pytest.mark.slow
     def test_failed_release_waits_for_a_silent_voter_is_ready_without_it_and_hands_over_when_it_returns(self) -> None:
         self.deploy_a_bug(2)
         self.assert_runs_commands_after_ten_seconds(self.leave_alone("bug"))
@@ -71,6 +72,7 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.ready(), [1])
         self.propose(Account.deposit(1))
 
+    @pytest.mark.slow
     def test_failed_release_waits_for_a_silent_voter_again_when_it_leads_in_a_later_term(self) -> None:
         self.deploy_a_bug(2)
         leader = self.leave_alone("bug")
@@ -108,6 +110,7 @@ class FieldsTests(DeployTestCase):
         self.failures(new.propose(Account.deposit(1)) for _ in range(5))
         self.assertEqual((self.ready(), bool(release_of(new).failure), new.is_leader), ([1, 2, 3], True, True))
 
+    @pytest.mark.slow
     def test_probation_starts_again_when_its_member_leads_in_a_later_term(self) -> None:
         new = self.deploy(2, "good")
         other = self.install(3, "good")
@@ -135,6 +138,7 @@ class FieldsTests(DeployTestCase):
         pause = 2 * zc.ConsensusConfig().election_timeout_max
         self.assertEqual([later - earlier >= pause for earlier, later in pairwise(times)], [True, True])
 
+    @pytest.mark.slow
     def test_failed_release_runs_no_migration_while_a_voter_is_silent_and_forwards_queries(self) -> None:
         processor: Any = processor_of(self.nodes[1])
         processor.release.probation._decide(release_of(self.install(2, "cents")).id, Trial(3, "it has crashed"))
@@ -142,6 +146,7 @@ class FieldsTests(DeployTestCase):
         self.assert_does_not_migrate(self.leave_alone("cents"))
         self.assertEqual(self.query(Account.balance(), self.nodes[2]), BALANCE + 1)
 
+    @pytest.mark.slow
     def test_new_release_has_its_probation_while_a_voter_is_silent_and_passes_it(self) -> None:
         leader = self.leave_alone("good")
         self.propose(Account.deposit(1))
@@ -163,6 +168,7 @@ class FieldsTests(DeployTestCase):
             self.cluster.run(2, step=0.05)
         self.assertEqual((release_of(middle).failure, middle.is_leader), ("", True))
 
+    @pytest.mark.slow
     def test_failure_stays_when_all_voters_have_the_release_until_one_accepts_it(self) -> None:
         self.deploy_a_bug(2)
         self.install(3, "bug")
@@ -174,6 +180,7 @@ class FieldsTests(DeployTestCase):
         self.assertEqual(self.ready(), [1, 2, 3])
         self.assertFalse(any(problems_of(node, "release_failed") for node in self.nodes.values()))
 
+    @pytest.mark.slow
     def test_second_member_is_never_ready_while_its_release_fails_and_is_replaced(self) -> None:
         first = self.deploy(2, "bug")
         ready = self.install(3, "bug").wait.ready(timeout=3)
@@ -181,12 +188,14 @@ class FieldsTests(DeployTestCase):
         self.failures(first.propose(Account.deposit(1)) for _ in range(5))
         self.cluster.error(ready, DeadlineExceeded)
 
+    @pytest.mark.slow
     def test_failed_release_is_ready_after_its_migration_until_a_correction_leads(self) -> None:
         self.deploy_a_bug(2, "cents")
         self.assertEqual(self.ready(), [1, 2, 3])
         self.install(3, "cents")
         self.assertEqual(self.ready(), [1, 3])
 
+    @pytest.mark.slow
     def test_newer_of_two_failed_releases_leads_until_the_older_one_is_accepted(self) -> None:
         self.deploy_a_bug(2, "cents")
         newer = self.deploy_a_bug(3, "cents", "second")
@@ -195,6 +204,7 @@ class FieldsTests(DeployTestCase):
         older = self.install(2, "bug", "cents", probation=0)
         self.cluster.until(lambda: older.is_leader)
 
+    @pytest.mark.slow
     def test_advice_is_to_go_forward_until_a_release_with_the_migration_has_passed(self) -> None:
         def remedy_after_bug(*traits: str) -> str:
             problems = self.deploy_a_bug(2, *traits).metrics().problems
@@ -212,6 +222,7 @@ class FieldsTests(DeployTestCase):
         self.cluster.error(self.deploy(2).propose(Account.deposit(1)), zc.CallFailed)
         self.assertRegex(problems_of(self.cluster.leader(), "fields_unusable")[""], "cannot use (amounts|euros)$")
 
+    @pytest.mark.slow
     def test_advice_for_unusable_data_brings_back_a_release_that_has_failed(self) -> None:
         self.deploy_a_bug(2, "rename")
         self.cluster.error(self.deploy(2).propose(Account.deposit(1)), zc.CallFailed)
@@ -220,6 +231,7 @@ class FieldsTests(DeployTestCase):
         self.assertIn("probation = 0", problem.remedy)
         self.assertIs(self.deploy(2, "bug", "rename", probation=0), self.cluster.leader())
 
+    @pytest.mark.slow
     def test_advice_is_still_to_go_forward_when_a_failed_release_returns_after_a_rollback(self) -> None:
         self.deploy_a_bug(2, "rename")
         self.propose(Account.pad(0), self.deploy(2))
@@ -234,6 +246,7 @@ class FieldsTests(DeployTestCase):
         for query in (self.json_call(old, {"balance": {}}, is_query=True), old.query(Account.balance())):
             self.assertRegex(str(self.cluster.error(query, zc.ConversionError)), "got str; .*release.* node 1")
 
+    @pytest.mark.slow
     def test_member_with_an_earlier_release_is_ready_and_names_the_methods_that_do_not_work(self) -> None:
         for node_id, traits in ((2, [Notes]), (2, []), (3, ["later"]), (2, [Notes])):
             self.deploy(node_id, *traits, probation=0)
@@ -248,6 +261,7 @@ class DatabaseTests(FieldsTests):
 
     base = Database
 
+    @pytest.mark.slow
     def test_stale_release_waits_for_a_silent_voter_and_keeps_its_low_rank(self) -> None:
         self.deploy(1, "notes", probation=0)
         self.assert_runs_commands_after_ten_seconds(self.leave_alone("stale"))
@@ -255,16 +269,19 @@ class DatabaseTests(FieldsTests):
         term, better = self.cluster.leader().term, self.install(1, "notes")
         self.assertEqual((self.ready(), better.is_leader, better.term), ([1, 2, 3], True, term + 1))
 
+    @pytest.mark.slow
     def test_stale_release_is_an_ordinary_one_once_all_voters_have_it(self) -> None:
         self.deploy(1, "notes", probation=0)
         self.assert_runs_commands_after_ten_seconds(self.leave_alone("stale"))
         self.install(1, "stale")
         self.assertEqual((self.ready(), release_of(self.nodes[2]).is_stale), ([1, 2, 3], False))
 
+    @pytest.mark.slow
     def test_stale_release_runs_no_migration_while_a_voter_is_silent(self) -> None:
         self.deploy(1, "notes", probation=0)
         self.assert_does_not_migrate(self.leave_alone("cents"), "notes")
 
+    @pytest.mark.slow
     def test_column_that_literal_sql_lacks_after_a_rollback_is_an_error_before_any_call(self) -> None:
         self.deploy(2, LiteralSql)
         error = "has the leading release, which cannot use euros"

@@ -109,6 +109,7 @@ class TestLiveQueries:
             assert evaluations in range(8, 14)  # a tenth of 2 s is enough for 10
             assert follower.results[-1] == last
 
+    @pytest.mark.slow
     def test_first_results_of_slow_queries_take_a_tenth_of_the_time_until_the_writes_end(self, rooms: Any) -> None:
         with Cluster(rooms, size=1) as cluster, pytest.MonkeyPatch.context() as patch:
             clock, times = cluster.clock, list[float]()
@@ -136,6 +137,7 @@ class TestLiveQueries:
                 cluster.advance(0.02)
                 assert follower.results[-1] == text
 
+    @pytest.mark.slow
     def test_watch_of_the_test_cluster_goes_on_at_the_next_leader(self, rooms: Any) -> None:
         with Cluster(rooms) as cluster:
             results = cluster.watch(rooms.text(1))
@@ -147,6 +149,7 @@ class TestLiveQueries:
                 next(results)
 
 
+@pytest.mark.slow
 def test_cluster_waits_for_a_query_of_a_database_until_its_timeout() -> None:
     jobs = example("jobs").Jobs
     with Cluster(jobs) as cluster:

@@ -7,6 +7,7 @@ import shutil
 from unittest import mock
 from zlib import crc32
 
+import pytest
 from twisted.logger import ILogObserver, LogEvent, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -147,6 +148,7 @@ class RecoveryTests(DamageTestCase):
         error = self.assert_refused(copy)
         self.assertEqual((7, 12), (error.first_index, error.last_index))
 
+    @pytest.mark.slow
     def test_damaged_record_length_is_detected_before_it_is_used(self) -> None:
         """The header has its own checksum, so the store never tries to read a garbage length (S-03)."""
         for record in (self.records[1], self.last):
@@ -163,6 +165,7 @@ class RecoveryTests(DamageTestCase):
                 self.assertEqual((self.path, record.position), (error.path, error.offset))
                 self.assertLessEqual(max(call.args[2] for call in read.call_args_list), 1 << 20)
 
+    @pytest.mark.slow
     def test_damage_before_a_valid_record_is_reported_as_corruption(self) -> None:
         """Only the last record can be torn, so zeroed sectors in an earlier one mean lost data (S-02, S-04)."""
         for record in self.records[:-1]:
@@ -382,6 +385,7 @@ class SegmentFileTests(DamageTestCase):
         check = crc32(data[16:], crc32(head + bytes(4)))
         return head + check.to_bytes(4, "little") + data[16:]
 
+    @pytest.mark.slow
     def test_leftovers_of_an_interrupted_purge_are_removed(self) -> None:
         """Any of the purged files may still exist after a crash (S-26)."""
         for leftovers in ((0,), (1,), (0, 2), (0, 1, 2)):
@@ -477,6 +481,7 @@ class LostSectorTests(SynchronousTestCase):
                 self.assertTrue(error.path.startswith(DIRECTORY) and error.offset >= 0, str(error))
             return None
 
+    @pytest.mark.slow
     def test_lost_sector_or_page_is_harmless_or_detected_after_a_clean_stop(self) -> None:
         """Whichever sector or page is zeroed, the store either returns the same log or raises an error (S-04)."""
         disk = self.make()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -110,6 +111,7 @@ class WriteTests(SynchronousTestCase):
         self.assertEqual([*entries(1, 50), *entries(51, 60, term=2)], content(log, start))
         self.assertEqual(((1, 1), (51, 2)), start.terms)
 
+    @pytest.mark.slow
     def test_write_of_several_records_stores_its_term_first(self) -> None:
         """Whichever entries of a large write survive a crash, their term and the vote must survive too (S-18)."""
         many = tuple(entry(index, 7, bytes(2000)) for index in range(1, 20))

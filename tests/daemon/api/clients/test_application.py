@@ -95,6 +95,7 @@ BY_ANNA = {"Write": {"author": "anna"}}
 FIRST = {"Author": {"position": 0}}
 
 
+@pytest.mark.slow
 def test_commands_need_write_rights_and_queries_need_read_rights(board: Board) -> None:
     assert board.propose(ANNA, BY_ANNA) == 1
     assert board.query(READER, FIRST) == "anna"
@@ -178,6 +179,7 @@ def test_malformed_command_does_not_reach_apply(board: Board, note: Any) -> None
     assert board.cluster.read_state(len) == 0
 
 
+@pytest.mark.slow
 def test_corrupted_commands_that_are_accepted_survive_a_snapshot_and_restart(board: Board) -> None:
     """A command with one random byte changed is either refused, or leaves a state that can be saved and loaded."""
     random, note = Random(0), [{b"t": [1, 2.5]}, {b"d": [1, {b"N": "1.5"}]}, {b"z": ["a"]}, {b"q": [3, None]}]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 import cbor2
+import pytest
 from twisted.internet.defer import Deferred
 
 from tests.kits.kv.etcd_wire import EtcdCase, Wire
@@ -41,6 +42,7 @@ class CallsTests(EtcdCase):
     def test_wait_is_refused_by_an_application_that_executes_its_calls_itself(self) -> None:
         self.assertEqual(codes_of(self.batch(call(WATCH, kv.Range(b"a")))), ["invalid_calls"])
 
+    @pytest.mark.slow
     def test_option_of_an_old_client_is_accepted_so_that_it_does_not_drop_the_unset_fields(self) -> None:
         wire = self.request("/v1/calls?unset_fields=true", cbor2.dumps([call(COMMAND, kv.Put(b"a"))]), HEADERS)
         self.assertEqual(codes_of(wire), [""])
@@ -75,6 +77,7 @@ class CallsTests(EtcdCase):
         wire = self.batch(*(call(QUERY, kv.Range(b"a"), each) for each in (5000, 10, 5000, 10)))
         self.assertEqual(codes_of(wire), ["", "deadline_exceeded"] * 2)
 
+    @pytest.mark.slow
     def test_command_with_too_many_values_is_refused(self) -> None:
         largest = kv.Range(b"a", b"b", 1, 1, kv.Target.VERSION, True, True, True, 1, 1, 1, 1)
         valid = kv.Txn(success=(kv.Txn(success=(largest,) * 127),) * 4)
@@ -99,6 +102,7 @@ class CallsTests(EtcdCase):
         self.send("/v1/calls", cbor2.dumps([call(QUERY, kv.Range(b"a"))] * 5), HEADERS).hang_up()
         self.assertEqual(site.admission.free_slots(RequestKind.DATA), free)
 
+    @pytest.mark.slow
     def test_batched_queries_pause_while_the_client_does_not_read(self) -> None:
         for key in "abc":
             self.put(key, bytes(600_000))
@@ -114,6 +118,7 @@ class CallsTests(EtcdCase):
         results: list[Any] = [load_result(each.data, kv.Range(b"a", b"z")) for each in replies[:2]]
         self.assertEqual([each.key for result in results for each in result.kvs], [b"a", b"b", b"c"])
 
+    @pytest.mark.slow
     def test_result_that_is_too_large_for_a_client_is_replaced_by_an_error(self) -> None:
         self.put("a", bytes(2000))
         self.patch(_calls, "MAX_REPLY_BYTES", 1000)
@@ -121,6 +126,7 @@ class CallsTests(EtcdCase):
         wire = self.batch(*large, call(QUERY, kv.Range(b"b")))
         self.assertEqual(codes_of(wire), ["conversion", "result_unavailable", ""])
 
+    @pytest.mark.slow
     def test_connection_is_aborted_when_unread_results_exceed_the_memory_limit(self) -> None:
         self.put("a", bytes(600_000))
         admission = self.sites[self.node.node_id].admission

@@ -106,6 +106,7 @@ class EventStreamTests(SynchronousTestCase):
             (metrics.name, True, metrics.last.index),
         )
 
+    @pytest.mark.slow
     def test_cluster_endpoint_lists_all_members_and_marks_the_unreachable_one(self) -> None:
         """The command line client uses ``/v1/cluster`` instead of the event stream."""
         isolated = next(each for each in self.cluster.followers() if each is not self.node)
@@ -144,6 +145,7 @@ class EventStreamTests(SynchronousTestCase):
         self.cluster.run(5.0)
         self.assertEqual(self.status_requests, 2 * 3)
 
+    @pytest.mark.slow
     def test_new_watcher_on_a_follower_gets_the_recent_history_of_the_leader(self) -> None:
         """A follower records samples of the leader's status, and keeps them after the leader has crashed."""
         self.patch(_history, "_SAMPLES", 7)

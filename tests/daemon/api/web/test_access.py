@@ -78,6 +78,7 @@ class EveryRouteTests(AccessTestCase):
         keys = [("GET", "/v1/kv"), *((method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE"))]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 
+    @pytest.mark.slow
     def test_every_route_except_the_health_checks_gets_401_without_a_token(self) -> None:
         """Once a client is configured, only /health, /ready and the CORS preflight are public (A-01, A-33)."""
         self.add("reader", read=ALL)
@@ -216,6 +217,7 @@ class PrefixTests(AccessTestCase):
         ):
             self.assertEqual(self.code(method, "/v1/kv/" + quote(key, safe=""), "app"), status, (method, key))
 
+    @pytest.mark.slow
     def test_range_must_lie_within_a_permitted_prefix(self) -> None:
         for query, status in (
             ("prefix=app/", 200),
@@ -264,6 +266,7 @@ class PrefixTests(AccessTestCase):
 class TokenTests(AccessTestCase):
     application = APPLICATION
 
+    @pytest.mark.slow
     def test_wrong_token_gets_401(self) -> None:
         """An almost correct token, another scheme and non-ASCII characters are all refused (A-01)."""
         self.add("reader", read=ALL)
@@ -276,6 +279,7 @@ class TokenTests(AccessTestCase):
             self.assertNotIn(right.encode(), response.body)
         self.assertEqual(self.code("GET", "/v1/kv", Authorization=f"bearer  {right}"), 200)
 
+    @pytest.mark.slow
     def test_old_and_new_token_both_work_during_rotation(self) -> None:
         old, new = self.token("old"), self.token("new")
         path = self.write("file", old)
@@ -291,6 +295,7 @@ class TokenTests(AccessTestCase):
         self.write("file", new)
         self.assertEqual(valid(), [False, True])
 
+    @pytest.mark.slow
     def test_unusable_token_file_revokes_the_token(self) -> None:
         """The node must not become open to everybody when its last token is gone."""
         self.add("reader", read=ALL)
