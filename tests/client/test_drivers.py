@@ -710,7 +710,8 @@ def run_patched(library: str, program: str) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("library", PATCHES)
 def test_calls_keep_these_promises_with_greenlets(library: str) -> None:
-    run_patched(library, f"import pytest; raise SystemExit(pytest.main(['-q', '-k', 'blocking', {__file__!r}]))")
+    arguments = ["-q", "-m", "", "-k", "blocking", __file__]
+    run_patched(library, f"import pytest; raise SystemExit(pytest.main({arguments!r}))")
 
 
 @pytest.mark.slow
