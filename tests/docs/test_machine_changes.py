@@ -77,7 +77,7 @@ class MachineChangesPageTests(LibraryTestCase):
 
     def test_client_can_call_a_member_of_either_release(self) -> None:
         cluster: Cluster = self.enterContext(Cluster(SECOND.application))
-        client = cluster.client(THIRD.application)
+        client: Any = cluster.client(THIRD.application)
         for node_id in (1, 2, 3):
             self.assertEqual(client.propose(THIRD.Add("apple", 1)), node_id)
             cluster.restart(node_id, THIRD.application)
