@@ -8,10 +8,11 @@ from contextlib import redirect_stderr
 import pytest
 
 import zlayer_consensus as zc
-from tests.cli.test_check_machines import CheckTestCase
 from tests.kits.applications import registry_1 as old
 from tests.kits.applications import registry_2 as new
 from zlayer_consensus.errors import ApplyFailed
+
+from ._helpers import CheckTestCase
 
 GOOD, FAILING, UNSAVABLE = (f"{new.__name__}:{name}" for name in ("application", "failing", "unsavable"))
 REHEARSED = r"the migration to version 2 was rehearsed: it blocks each member for about \d+\.\d s"

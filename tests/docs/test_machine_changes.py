@@ -10,12 +10,10 @@ import pytest
 from twisted.internet.defer import ensureDeferred
 
 from tests.kits.examples import PROGRAMS, example
-from tests.kits.shell_blocks import PAGES
+from tests.kits.shell_blocks import PAGES, edited, normalize
 from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus.errors import CommandTooNew
 from zlayer_consensus.testing import Cluster
-
-from .test_shell_examples import edited, normalize
 
 FIRST, SECOND, THIRD = map(example, ("stock", "stock_v2", "stock_v3"))
 

@@ -22,7 +22,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS, ROOT
 from tests.kits.network.machines import INIT, MISSING, Machines
-from tests.kits.shell_blocks import PAGES, examples
+from tests.kits.shell_blocks import PAGES, edited, examples, normalize
 from zlayer_consensus import ConsensusConfig
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.cli import program
@@ -71,11 +71,6 @@ probation 1
 """Wraps the tutorial's deploy of a bad release. Its probation is so long that it cannot pass on a slow machine."""
 
 
-def normalize(text: str) -> str:
-    """Return a text without white space, and with ``#`` instead of numbers and ids."""
-    return re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", re.sub(r"\s|(?<=\d)[,.](?=\d)", "", text))
-
-
 def runnable(command: str, printed: str) -> str:
     """Return a command with the steps that a reader does by hand, such as waiting for a node."""
     if SKIPPED.search(command):
@@ -90,16 +85,6 @@ def runnable(command: str, printed: str) -> str:
     # The cluster refuses to replace a member that was running a moment ago, so retry.
     command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
-
-
-def edited(text: str, diff: str) -> str:
-    """Return a text with the changes of a diff whose hunks have no line numbers."""
-    for hunk in filter(None, re.split(r"(?m)^@@.*\n", diff)):
-        lines = hunk.splitlines(keepends=True)
-        old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
-        assert text.count(old) == 1, old
-        text = text.replace(old, new)
-    return text
 
 
 def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str, str]) -> str:

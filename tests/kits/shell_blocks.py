@@ -38,3 +38,18 @@ def examples(page: str) -> Iterator[tuple[str, str]]:
             for example in re.split(r"(?m)^\$ ", block)[1:]:
                 command = re.findall(r"\A(?:.*\\\n)*.*\n", example)[0]
                 yield command, example[len(command) :]
+
+
+def normalize(text: str) -> str:
+    """Return a text without white space, and with ``#`` instead of numbers and ids."""
+    return re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", re.sub(r"\s|(?<=\d)[,.](?=\d)", "", text))
+
+
+def edited(text: str, diff: str) -> str:
+    """Return a text with the changes of a diff whose hunks have no line numbers."""
+    for hunk in filter(None, re.split(r"(?m)^@@.*\n", diff)):
+        lines = hunk.splitlines(keepends=True)
+        old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
+        assert text.count(old) == 1, old
+        text = text.replace(old, new)
+    return text
