@@ -370,7 +370,7 @@ MUTATIONS = {
     ),
     "old code serves clients": (
         fuzz_cluster,
-        Mutation("node._reads._live_queries:LiveQueries.check_release", "release.is_leading", "1"),
+        Mutation("node._reads._live_queries:LiveQueries.check_gate", "gate.runs_commands", "1"),
     ),
     "a lost set is not sent again": (
         fuzz_cluster,
