@@ -40,6 +40,14 @@ class LogLevelTests(SynchronousTestCase):
         self.assertIsNot(level_filter("info")(events[0]), PredicateResult.no)
         self.assertIs(level_filter("warn")(events[0]), PredicateResult.no)
 
+    def test_lines_of_twisted_about_its_ports_are_kept_only_for_debugging(self) -> None:
+        events: list[Any] = []
+        observer: Any = events.append
+        for text in ("Site starting on 8001", "Site (TLS) starting on 8001", "(TCP Port 8001 Closed)"):
+            legacy.LogPublisher(publishPublisher=LogPublisher(observer)).msg(text)
+            self.assertIs(level_filter("info")(events[-1]), PredicateResult.no)
+            self.assertIsNot(level_filter("debug")(events[-1]), PredicateResult.no)
+
 
 class HostileTextTests(SynchronousTestCase):
     """An exception often repeats what a client has sent."""

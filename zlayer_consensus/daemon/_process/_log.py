@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import re
 import signal
 import sys
 from collections.abc import Mapping, MutableMapping
@@ -19,16 +20,19 @@ from typing import Any, Final
 from twisted.logger import (
     FileLogObserver,
     FilteringLogObserver,
+    ILogFilterPredicate,
     ILogObserver,
     LogEvent,
     LogLevel,
     LogLevelFilterPredicate,
+    PredicateResult,
     formatEvent,
     formatEventAsClassicLogText,
 )
 from twisted.python.failure import Failure
 from twisted.python.logfile import LogFile
 from twisted.python.reflect import safe_str
+from zope.interface import implementer
 
 from ..._config.tables import LogConfig
 from ..._util.text import safe_text
@@ -37,19 +41,36 @@ from ._log_writer import BackgroundWriter
 
 _LEGACY: Final = frozenset({"format", "isError", "message", "system", "time", "why"})
 """What ``twisted.python.log`` adds to its events. It repeats the text and the other fields."""
+_ABOUT_A_PORT: Final = re.compile(r"\w+( \(TLS\))? starting on \S+|\(\w+ Port \S+ Closed\)")
+"""What Twisted writes to ``twisted.python.log`` when it opens or closes a port."""
 
 
-def level_filter(level: str) -> LogLevelFilterPredicate:
+def level_filter(level: str) -> ILogFilterPredicate:
     """Return a filter for events of ``level`` and above. At "info", Twisted's own events need "warn".
 
     Those are about connections and factories, and only help when debugging. Events of ``twisted.python.log`` do not say
-    where they come from, and may be the application's. So they pass, including Twisted's few lines about its ports.
+    where they come from, and may be the application's. So they pass, unless they are Twisted's lines about its ports.
     """
     least = LogLevel.levelWithName(level)
-    predicate = LogLevelFilterPredicate(defaultLogLevel=least)
-    if least is LogLevel.info:
-        predicate.setLogLevelForNamespace("twisted", LogLevel.warn)
-    return predicate
+    by_level = LogLevelFilterPredicate(defaultLogLevel=least)
+    if least is not LogLevel.info:
+        return by_level
+    by_level.setLogLevelForNamespace("twisted", LogLevel.warn)
+    return _WithoutPorts(by_level)
+
+
+@implementer(ILogFilterPredicate)
+class _WithoutPorts:
+    """Drops Twisted's lines about ports, which would follow the line that says why a node has stopped."""
+
+    def __init__(self, others: ILogFilterPredicate) -> None:
+        self._others = others
+
+    def __call__(self, event: LogEvent) -> Any:  # a constant of PredicateResult, whose class has no types
+        is_legacy = event.get("log_namespace") == "log_legacy"
+        if is_legacy and _ABOUT_A_PORT.fullmatch(event.get("log_text", "")):
+            return PredicateResult.no
+        return self._others(event)
 
 
 def as_text(event: LogEvent) -> str:
