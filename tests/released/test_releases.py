@@ -99,9 +99,9 @@ class RestoringTestCase(CliTestCase):
 
 
 class LastReleaseTests(RestoringTestCase):
-    """Compatibility with data and messages recorded from 0.6.0."""
+    """Compatibility with data and messages recorded from 0.7.0."""
 
-    release = RELEASES / "0.6.0"
+    release = RELEASES / "0.7.0"
 
     def unpack(self, name: str) -> Path:
         return unpack(self.release / name, self.root)
@@ -235,7 +235,7 @@ class TakenOverDataTests(RestoringTestCase):
     """
 
     def directories(self) -> Iterator[tuple[str, Path]]:
-        cases = sorted((RELEASES / "0.6.0" / "taken-over").iterdir())
+        cases = sorted((RELEASES / "taken-over").iterdir())
         self.assertEqual({case.name.partition("-")[0] for case in cases}, ALL_CASES.keys())
         for case in cases:
             yield case.name.partition("-")[0], unpack(case, self.root)
@@ -298,7 +298,7 @@ class TooOldDataTests(RestoringTestCase):
                 self.assertIn("0.6.0 first", self.run_program("check", application, backup, exit_code=15).output)
 
     def test_restore_refuses_to_cut_a_backup_before_its_level_has_risen(self) -> None:
-        directory, backup = unpack(RELEASES / "0.6.0/taken-over/kv-continued-0.5.0", self.root), self.root / "backup"
+        directory, backup = unpack(RELEASES / "taken-over" / "kv-continued-0.5.0", self.root), self.root / "backup"
         self.run_program("backup", backup, "--directory", directory)
         options = ("--out", self.root / "new", "--member", _MEMBER, "--yes", "--before", "20")
         self.run_program("restore", backup, *options, exit_code=15)
