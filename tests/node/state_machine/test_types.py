@@ -8,6 +8,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
+from functools import wraps
 from io import BytesIO
 from typing import Annotated, Any, Generic, TypeVar, assert_type
 
@@ -275,6 +276,14 @@ class OutOfRooms(zc.DomainError):
         return f"{vars(self)['hotel']} is full"
 
 
+class OutOfTime(zc.DomainError):
+    """Its instance has an unusual name, and a nested function uses it."""
+
+    def __init__(this, day: str) -> None:
+        super().__init__("no time is left")
+        this.describe = lambda: f"{this.reason} on {day}"
+
+
 @dataclass
 class OverLimit(zc.DomainError):
     amount: int
@@ -298,6 +307,7 @@ def refusing(error: zc.DomainError) -> Cluster[Any, Any, Any]:
         (OutOfStock("tea"), "no tea is left", {"left": 0}),
         (OutOfSeats("A"), "no seat is left", {}),
         (OutOfRooms("Ritz"), "no room is left", {}),
+        (OutOfTime("Monday"), "no time is left", {}),
         (OverLimit(12), "OverLimit: amount=12", {"amount": 12}),
     ],
 )
@@ -311,6 +321,36 @@ def test_refusal_that_is_ambiguous_or_would_lack_an_attribute_is_plain_on_every_
             plain = caught.value
             assert type(plain) is zc.DomainError
             assert (plain.reason, str(plain), plain.details) == (type(error).__name__, text, details)
+
+
+class Statistics:
+    last_item = ""
+    refusals = 0
+
+
+@dataclass
+class Counted(zc.DomainError):
+    item: str
+
+    def __post_init__(self) -> None:
+        Statistics.last_item = self.item
+        Statistics.refusals += 1
+
+
+class Wrapping(zc.DomainError):
+    @wraps(Exception.__init__)
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+
+
+def test_refusal_has_its_class_although_its_constructor_sets_attributes_of_another_object() -> None:
+    made = zc.declare_raft_types().own_refusal(zc.DomainError("Counted", "", {"item": "tea"}))
+    assert made == Counted("tea")
+
+
+def test_refusal_has_its_class_although_its_constructor_wraps_a_builtin_one() -> None:
+    made = zc.declare_raft_types().own_refusal(zc.DomainError("Wrapping", "no"))
+    assert type(made) is Wrapping
 
 
 def test_refusal_beside_the_commands_is_not_preferred_to_one_with_its_name_elsewhere() -> None:
