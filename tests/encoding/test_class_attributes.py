@@ -89,6 +89,36 @@ class Decorated:
     number: int = 0
 
 
+@with_settings
+@dataclass
+class Mentioning:
+    """Its decorator adds ``json_settings``."""
+
+    number: int = 0  # see json_settings
+
+    def describe(self) -> str:
+        json_settings = vars(type(self))["json_settings"]
+        return f"""{self.number}
+{json_settings}"""
+
+
+def test_generated_attribute_is_accepted_although_comments_and_methods_mention_it() -> None:
+    machine_of(Mentioning)
+
+
+def test_container_is_refused_wherever_the_body_of_its_class_assigns_it() -> None:
+    @dataclass
+    class Conditional:
+        """Its source is indented,
+except for this line."""  # fmt: skip
+
+        if sys.maxsize > 0:
+            first, jobs = 1, [1]
+
+    with pytest.raises(TypeError, match=r"Conditional\.jobs has no annotation"):
+        machine_of(Conditional)
+
+
 @pytest.mark.parametrize("kind", [Constants, Overriding, Model, Point, namedtuple("Pair", "a b"), Decorated])
 def test_constants_annotated_names_and_generated_attributes_are_accepted(kind: type) -> None:
     machine_of(kind)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
-import re
 import sys
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Container, Iterable, Iterator
 from pathlib import PurePath
+from textwrap import indent
 from typing import Final
 
 from ..annotations import annotations_of
@@ -16,6 +17,7 @@ from ._declared import field_names
 from ._forms import Form, Record, forms_in, type_name
 
 _CONTAINERS: Final = (list, dict, set, defaultdict, OrderedDict, Counter)
+_OWN_SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
 _LIBRARY_DIRECTORIES: Final = frozenset(("site-packages", "dist-packages"))
 
 
@@ -84,9 +86,24 @@ def _is_generated(owner: type, name: str) -> bool:
     """Return whether a decorator or a metaclass has added an attribute, as far as the source of its class shows."""
     try:
         source = inspect.getsource(owner)
-    except (OSError, TypeError):
+        # A nested class is indented. Removing that would fail if a string has a line that is indented less.
+        module = ast.parse(f"if True:\n{indent(source, ' ')}")
+    except (OSError, TypeError, SyntaxError):
         return False
-    return re.search(rf"\b{re.escape(_as_written(owner, name))}\b", source) is None
+
+    definitions = [node for node in ast.walk(module) if isinstance(node, ast.ClassDef)]
+    if not definitions:  # the file has changed since it was imported
+        return False
+    return _as_written(owner, name) not in _assigned_in(definitions[0])
+
+
+def _assigned_in(parent: ast.AST) -> Iterator[str]:
+    """Yield the names that the body of a class assigns to, without those in its methods and nested classes."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+        elif not isinstance(node, _OWN_SCOPES):
+            yield from _assigned_in(node)
 
 
 def _is_installed(kind: type) -> bool:
