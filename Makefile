@@ -106,15 +106,18 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 	@CI=1 $(BIN)/trial --reporter=text --temp-directory=_trial_temp $(or $(TESTS),tests benchmarks)
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
+MACHINE := --scenario tests.kits.applications.registries:migration
 STORE := --scenario tests.kv.simulation._coordination:scenario
 CLASSES := --scenario tests.replicated.simulation._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
+	@$(SIMULATE) $(MACHINE) --seeds 1..2
 	@$(SIMULATE) $(STORE) --seeds 1..12
 	@$(SIMULATE) $(CLASSES) --seeds 1..4
 
-soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 CLASS_SEEDS=1..5000
+soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 CLASS_SEEDS=1..5000
+	@$(BIN)/python -m zlayer_consensus.testing.simulate $(MACHINE) --seeds $(or $(MACHINE_SEEDS),$(SEEDS),1..5000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(STORE) --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)
 

@@ -8,4 +8,4 @@
 from ._scenario import CoordinationScenario
 
 scenario = CoordinationScenario()
-"""What ``make simulate`` and ``make soak`` run, and ``make mutants`` unless a patch names another scenario."""
+"""A scenario of ``make simulate`` and ``make soak``, and that of ``make mutants`` unless a patch names another."""
