@@ -1,13 +1,12 @@
-"""Checks that the toolkit works without its applications: ``python -m tests.acceptance.toolkit_alone [--tests]``.
+"""Checks that the toolkit works without its applications: ``python -m tests.acceptance.toolkit_alone``.
 
 It copies the project, and deletes the three packages, their tests, and the lines that plug them in and export their
-names. In that copy, every module has to import, the demo has to pass, and the tests of ``raft``, ``storage``,
-``network`` and ``node`` have to load.
+names. In that copy, every module has to import, and the demo has to pass. Of the tests of ``raft``, ``storage``,
+``network`` and ``node``, the quick ones have to pass, and the slow ones have to load.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import shutil
@@ -64,20 +63,13 @@ def _run_python(copy: Path, *arguments: str) -> None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tests", action="store_true", help="run those tests, instead of only loading them")
-    options = parser.parse_args()
-
     with TemporaryDirectory(prefix="zconsensus-alone-") as directory:
         copy = Path(directory)
         copy_without_applications(copy)
         _run_python(copy, "-c", _IMPORT_EVERYTHING)
         _run_python(copy, "-m", "zlayer_consensus.cli", "--help")
         _run_python(copy, "examples/demo/demo.py")
-        if options.tests:
-            _run_python(copy, "-m", "pytest", "--quiet", "--numprocesses=auto", "-m", "", *_CENTRAL_TESTS)
-        else:
-            _run_python(copy, "-m", "pytest", "--quiet", "--quiet", "--collect-only", "-m", "", *_CENTRAL_TESTS)
+        _run_python(copy, "-m", "pytest", "--quiet", "--no-header", *_CENTRAL_TESTS)
 
 
 if __name__ == "__main__":
