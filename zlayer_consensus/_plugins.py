@@ -1,7 +1,9 @@
-"""The list of the applications that come with the toolkit. Nothing else in the toolkit imports them.
+"""The list of the applications that come with the toolkit.
 
-Each line names an object as ``package.module:attribute``, and that is imported only by the programs that use it. An
-application is taken out by deleting its package, its lines here, and its exports in the ``__init__.pyi`` files.
+Each line names an object as ``package.module:attribute``, and that is imported only by the programs that use it. Apart
+from this list, the toolkit imports an application only to export its names, from the ``__init__.pyi`` files of
+``zlayer_consensus``, ``aio`` and ``blocking``. So an application is taken out by deleting its package, its lines here,
+and those exports. The name ``"kv"`` then remains as the default of ``node.application``, and in ``cli/_restore.py``.
 """
 
 from __future__ import annotations
