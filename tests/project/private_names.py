@@ -1,6 +1,9 @@
 """``python -m tests.project.private_names``: finds private names of Twisted, Klein and treq, for ``make lint``.
 
 ruff's rule for private members sees neither overrides, nor inherited attributes, nor names in strings.
+
+Only names with a leading underscore are found. The product also relies on undocumented behaviour behind other names,
+which ``docs/internals/twisted.rst`` lists.
 """
 
 from __future__ import annotations

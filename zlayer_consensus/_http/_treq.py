@@ -1,7 +1,7 @@
 """A treq client without the parts that neither nodes nor their clients need.
 
 For each request treq parses the URL and looks for cookies, which takes as long as the rest of a call over an open
-connection. The overrides here avoid both, and use public names only.
+connection. The overrides here avoid both. They rely on undocumented behaviour; see ``docs/internals/twisted.rst``.
 """
 
 from __future__ import annotations
