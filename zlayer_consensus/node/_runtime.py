@@ -39,6 +39,7 @@ from ._health._checks import watch_token
 from ._health._loop_lag import LoopProbe
 from ._health._watchdog import Watchdog
 from ._members._run_ids import RunIds
+from ._metrics import status_of
 from ._parts import Parts
 from ._processors import choose_processor, declaration_of, give_threads, may_offer_version
 from ._state._applied import AppliedState, load_newest_snapshot
@@ -285,6 +286,6 @@ class Runtime:
         }
         if self.parts is None:
             return Status(not_ready=self.lifecycle.why_not_running, **rest)
-        status = self.parts.metrics(**rest)
+        status = status_of(self.node, self.parts, **rest)
         problems = tuple(each.problem() for each in self.lifecycle.problems.find(status))
         return replace(status, problems=problems)
