@@ -238,15 +238,17 @@ class Runtime:
         self.lifecycle.cancel_tasks()
 
         config = self.node.config
-        await self.lifecycle.close_in_time("the network", self.network.stop, config.bulk_timeout)
+        await self.lifecycle.close_in_time("the network", self.network.stop, config.bulk_timeout, is_store=False)
         if self._opened:
-            await self.lifecycle.close_in_time("the log store", self.log_store.close, config.bulk_timeout)
+            await self.lifecycle.close_in_time(
+                "the log store", self.log_store.close, config.bulk_timeout, is_store=True
+            )
 
             limit = config.bulk_timeout
             if IWorkingDirectory.providedBy(self.machine):
                 # Deleting a working copy of gigabytes takes long, even on a healthy disk.
                 limit += config.effective_snapshot_timeout
-            await self.lifecycle.close_in_time("the state machine's store", self.store.close, limit)
+            await self.lifecycle.close_in_time("the state machine's store", self.store.close, limit, is_store=True)
 
     def task(self, start: Callable[[Parts], Coroutine[Any, Any, T]]) -> Deferred[T]:
         """Run a coroutine that ends with the node."""

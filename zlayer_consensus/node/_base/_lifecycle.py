@@ -363,10 +363,11 @@ class Lifecycle:
         self._stopped.append(waiter)
         return waiter
 
-    async def close_in_time(self, what: str, close: Callable[[], Any], limit: float) -> None:
+    async def close_in_time(self, what: str, close: Callable[[], Any], limit: float, *, is_store: bool) -> None:
         """Close something, for at most ``limit`` seconds: a disk may hang forever.
 
         :param what: its name in log messages.
+        :param is_store: whether a timeout becomes the cause of the stop, unless there is one already.
         """
         done: Deferred[None] = Deferred()
 
@@ -377,7 +378,7 @@ class Lifecycle:
                 what=what,
                 limit=limit,
             )
-            if self.cause is None and what != "the network":
+            if self.cause is None and is_store:
                 self.cause = StorageFailed("close", what, f"it has not responded within {limit:g} s")
             done.callback(None)
 
