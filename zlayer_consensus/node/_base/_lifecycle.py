@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
+from enum import Enum, auto
 from threading import current_thread, get_ident
 from typing import Any, TypeVar, cast
 
@@ -39,13 +40,21 @@ def end_all(waiting: Iterable[Deferred[Any]], result: object) -> None:
             each.callback(result)
 
 
+class LifecycleState(Enum):
+    """The states of a node. It goes through them in this order, and may skip some."""
+
+    NEW = auto()
+    STARTING = auto()
+    RUNNING = auto()
+    STOPPING = auto()
+    STOPPED = auto()
+
+
 class Lifecycle:
     """Tracks whether the node is running, and lets any of its parts stop it.
 
     It owns the node's timers and tasks. When the node begins to stop, the timers of :attr:`clock` are cancelled at
     once. Tasks and sleeps end later, in :meth:`cancel_tasks`.
-
-    ``state`` is ``new``, ``starting``, ``running``, ``stopping`` and ``stopped``, in this order. It may skip some.
 
     :param me: this node's identity.
     :param clock: monotonic time.
@@ -74,7 +83,7 @@ class Lifecycle:
         self._leave = leave
         self._halt = halt
         self._close = close
-        self.state = "new"
+        self.state = LifecycleState.NEW
         self.cause: BaseException | None = None
         """Why the node stopped or is stopping; None for a requested shutdown."""
         self._starting: list[Deferred[None]] = []
@@ -96,7 +105,7 @@ class Lifecycle:
     @property
     def running(self) -> bool:
         """Whether the node accepts messages and requests."""
-        return self.state == "running"
+        return self.state is LifecycleState.RUNNING
 
     @property
     def leaving(self) -> bool:
@@ -106,7 +115,7 @@ class Lifecycle:
     @property
     def over(self) -> bool:
         """Whether the node has stopped, or is about to."""
-        return self.state in ("stopping", "stopped")
+        return self.state in (LifecycleState.STOPPING, LifecycleState.STOPPED)
 
     @property
     def why_not_running(self) -> str:
@@ -129,7 +138,7 @@ class Lifecycle:
 
         :raises NodeStopped: if it does not.
         """
-        if self.state != "running":
+        if self.state is not LifecycleState.RUNNING:
             if self.over:
                 raise NodeStopped(self.cause)
             raise NodeNotStarted()
@@ -169,7 +178,11 @@ class Lifecycle:
 
         def ended(result: Any) -> None:
             self._tasks.pop(outer, None)
-            if isinstance(result, Failure) and result.check(CancelledError) and self.state != "running":
+            if (
+                isinstance(result, Failure)
+                and result.check(CancelledError)
+                and self.state is not LifecycleState.RUNNING
+            ):
                 result = Failure(NodeStopped(self.cause))
             if not outer.called:
                 outer.callback(result)
@@ -246,15 +259,15 @@ class Lifecycle:
 
         waiter: Deferred[None] = Deferred()
         self._starting.append(waiter)
-        if self.state == "new":
-            self.state = "starting"
+        if self.state is LifecycleState.NEW:
+            self.state = LifecycleState.STARTING
             starting = self.in_own_context(Deferred.fromCoroutine, self._start())
             _ = starting.addCallbacks(self._has_started, self._start_failed)
         return waiter
 
     def started(self) -> None:
         """Mark the node as running."""
-        self.state = "running"
+        self.state = LifecycleState.RUNNING
         self._thread = get_ident()
 
     def _has_started(self, _: None) -> None:
@@ -282,9 +295,9 @@ class Lifecycle:
         The node refuses new work at once. Waiting calls fail in a later turn of the reactor. While the node is
         starting, this method raises ``error`` instead, so that the start fails.
         """
-        if self.over or self.state == "new":
+        if self.over or self.state is LifecycleState.NEW:
             return
-        if self.state == "starting":
+        if self.state is LifecycleState.STARTING:
             raise error
         self.cause = error
         self._log_cause(error)
@@ -296,7 +309,7 @@ class Lifecycle:
         self.clock.host.callLater(0, self._end)
 
     def _begin_stop(self) -> None:
-        self.state = "stopping"
+        self.state = LifecycleState.STOPPING
         self.clock.stop()
         self._halt()
 
@@ -331,10 +344,10 @@ class Lifecycle:
         done: Deferred[None] = Deferred()
         _ = self.when_stopped().addCallback(lambda _cause: end_all([done], None))
 
-        if self.state == "new":
+        if self.state is LifecycleState.NEW:
             self._begin_stop()
             _ = self._end()
-        elif self.state == "starting":
+        elif self.state is LifecycleState.STARTING:
             # Let the start finish first. If it fails, the node stops anyway.
             started: Deferred[None] = Deferred()
             self._starting.append(started)
@@ -357,7 +370,7 @@ class Lifecycle:
 
     def when_stopped(self) -> Deferred[BaseException | None]:
         """Return a new Deferred that fires with the cause of the stop, or None after an orderly stop."""
-        if self.state == "stopped":
+        if self.state is LifecycleState.STOPPED:
             return succeed(self.cause)
         waiter: Deferred[BaseException | None] = Deferred()
         self._stopped.append(waiter)
@@ -404,7 +417,7 @@ class Lifecycle:
     async def _finish(self) -> None:
         await self._close()
         cause = self.cause
-        self.state = "stopped"
+        self.state = LifecycleState.STOPPED
         self._log.info("node {node} has stopped", node=self._me.node_id)
 
         stopped = self._stopped
