@@ -13,6 +13,9 @@ from twisted.internet.interfaces import IDelayedCall
 class NodeClock:
     """Monotonic time, and timers that never fire after :meth:`stop`.
 
+    This is only a part of ``IReactorTime``: there is no ``getDelayedCalls``, ``callLater`` passes no keyword arguments,
+    and it returns a :class:`Timer` instead of an ``IDelayedCall``.
+
     :param host: the clock of the program that runs the node. Its timers outlive the node.
     :param on_error: called with a description and the exception, if a timer's function raises one. Most of these
         functions restart their timer, so after an unnoticed exception the periodic work would silently end.

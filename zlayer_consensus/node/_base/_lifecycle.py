@@ -154,6 +154,7 @@ class Lifecycle:
         if self._tasks_cancelled:
             raise NodeStopped(self.cause)
 
+        # The clock is not a complete IReactorTime, but deferLater only needs callLater, and the timer's cancel.
         sleep = deferLater(cast(IReactorTime, self.clock), seconds, lambda: None)
         self._sleeps[sleep] = None
 
