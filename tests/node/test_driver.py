@@ -239,6 +239,13 @@ class DurableTests(DriverTestCase):
         self.successResultOf(written)
         self.assertNoResult(later)
 
+    def test_wait_ends_with_a_write_that_completes_at_once(self) -> None:
+        self.lead_alone()
+        written = self.driver.until_durable(self.core.last.index + 1)
+        _ = written.addCallback(lambda _: self.calls.append("durable"))
+        self.propose()
+        self.assertEqual(self.calls, ["written", "committed", "apply", "idle", "durable"])
+
     def test_cancelled_wait_does_not_disturb_the_others(self) -> None:
         self.lead_alone()
         self.log.is_held = True
