@@ -338,7 +338,7 @@ class Counted(zc.DomainError):
 
 
 class Wrapping(zc.DomainError):
-    @wraps(Exception.__init__)
+    @wraps(Exception.__init__)  # type: ignore[misc]  # mypy does not support a decorated constructor
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
 
