@@ -123,7 +123,7 @@ class ErrorTests(SynchronousTestCase):
                 http_status = 503
 
         error = self.assertRaises(TypeError, define)
-        self.assertIn("Incomplete does not declare may_have_happened, is_forwardable, exit_code", str(error))
+        self.assertIn("Incomplete does not declare may_have_happened, travels, exit_code", str(error))
 
     def test_every_error_is_in_exactly_one_family(self) -> None:
         for kind in error_classes():

@@ -40,9 +40,7 @@ MAX_ERROR_BYTES = 16 << 10
 _MAX_TEXT = 1000
 _NO_TEXT = "no reason given, perhaps this is not the peer address of a node"
 _PARAMETERS = {
-    kind: inspect.signature(kind).parameters
-    for kind in error_classes()
-    if kind.is_forwardable or kind.peer_status is not None
+    kind: inspect.signature(kind).parameters for kind in error_classes() if kind.travels or kind.peer_status is not None
 }
 """The attributes of each error that can be sent to another node."""
 
@@ -179,13 +177,13 @@ def _decode_attribute(name: str, value: object, hint: Any) -> object:
 # The error of a forwarded operation
 
 _ATTRIBUTE_CODEC = PlainCodec("error", max_items=cbor.MANY_ITEMS)
-_FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.is_forwardable}
+_FORWARDABLE = {kind.code: kind for kind in error_classes() if kind.travels}
 
 
 def encode_forwarded_error(error: ConsensusError) -> tuple[str, bytes]:
     """Return the code and the encoded attributes of the error that a forwarded operation ended with.
 
-    :param error: an error whose class has ``is_forwardable`` set. An application's subclass arrives as its base class.
+    :param error: an error whose class has ``travels`` set. An application's subclass arrives as its base class.
     :raises ConversionError: if an attribute is not a plain value.
     """
     kind = next(kind for kind in type(error).__mro__ if kind in _PARAMETERS)
