@@ -284,6 +284,23 @@ class OutOfTime(zc.DomainError):
         this.describe = lambda: f"{this.reason} on {day}"
 
 
+class Tagged(zc.DomainError):
+    tags: tuple[str, ...] = ()
+
+    def __init__(self, tag: str) -> None:
+        super().__init__("it has a tag")
+        self.tags += (tag,)
+
+
+class Aliased(zc.DomainError):
+    tag: str
+
+    def __init__(self, tag: str) -> None:
+        super().__init__("it has a tag")
+        error = self
+        error.tag = tag
+
+
 @dataclass
 class OverLimit(zc.DomainError):
     amount: int
@@ -308,6 +325,8 @@ def refusing(error: zc.DomainError) -> Cluster[Any, Any, Any]:
         (OutOfSeats("A"), "no seat is left", {}),
         (OutOfRooms("Ritz"), "no room is left", {}),
         (OutOfTime("Monday"), "no time is left", {}),
+        (Tagged("red"), "it has a tag", {}),
+        (Aliased("red"), "it has a tag", {}),
         (OverLimit(12), "OverLimit: amount=12", {"amount": 12}),
     ],
 )
@@ -325,7 +344,6 @@ def test_refusal_that_is_ambiguous_or_would_lack_an_attribute_is_plain_on_every_
 
 class Statistics:
     last_item = ""
-    refusals = 0
 
 
 @dataclass
@@ -334,7 +352,6 @@ class Counted(zc.DomainError):
 
     def __post_init__(self) -> None:
         Statistics.last_item = self.item
-        Statistics.refusals += 1
 
 
 class Wrapping(zc.DomainError):
