@@ -102,8 +102,22 @@ class Mentioning:
 {json_settings}"""
 
 
-def test_generated_attribute_is_accepted_although_comments_and_methods_mention_it() -> None:
+def test_generated_attribute_is_accepted_although_comments_strings_and_variables_have_its_name() -> None:
     machine_of(Mentioning)
+
+
+@dataclass
+class AssignedLater:
+    def add(self, job: str) -> None:
+        self.jobs.append(job)  # type: ignore[attr-defined]
+
+
+AssignedLater.jobs = []  # type: ignore[attr-defined]
+
+
+def test_container_that_a_method_uses_is_refused_although_it_is_assigned_outside_its_class() -> None:
+    with pytest.raises(TypeError, match=r"AssignedLater\.jobs has no annotation"):
+        machine_of(AssignedLater)
 
 
 def test_container_is_refused_wherever_the_body_of_its_class_assigns_it() -> None:

@@ -94,7 +94,12 @@ def _is_generated(owner: type, name: str) -> bool:
     definitions = [node for node in ast.walk(module) if isinstance(node, ast.ClassDef)]
     if not definitions:  # the file has changed since it was imported
         return False
-    return _as_written(owner, name) not in _assigned_in(definitions[0])
+    definition = definitions[0]
+
+    # An attribute that the methods use may hold a part of the state, wherever it was assigned.
+    used = {node.attr for node in ast.walk(definition) if isinstance(node, ast.Attribute)}
+    assigned = set(_assigned_in(definition))
+    return _as_written(owner, name) not in used | assigned
 
 
 def _assigned_in(parent: ast.AST) -> Iterator[str]:
