@@ -27,6 +27,10 @@ class CborError(ValueError):
     """The bytes are not one strictly encoded CBOR item."""
 
 
+class OverLimit(CborError):
+    """There are more bytes or items than the caller allows."""
+
+
 def _refuse_tag(*_args: object, **_kwargs: object) -> NoReturn:
     raise CborError("CBOR tags are not allowed")
 
@@ -58,7 +62,7 @@ class _LimitedFile:
 
     def write(self, data: bytes, /) -> int:
         if len(self.contents) + len(data) > self._max_bytes:
-            raise CborError(f"it takes more than {self._max_bytes:,} bytes")
+            raise OverLimit(f"it takes more than {self._max_bytes:,} bytes")
         self.contents += data
         return len(data)
 
@@ -68,7 +72,7 @@ def dumps_within(value: object, max_bytes: float) -> bytes:
 
     A value that refers to one object many times takes far more bytes when it is encoded than it takes in memory.
 
-    :raises CborError: as soon as there are more than ``max_bytes``.
+    :raises OverLimit: as soon as there are more than ``max_bytes``.
     """
     file: Any = _LimitedFile(max_bytes)
     cbor2.dump(value, file)
@@ -141,7 +145,7 @@ def check_count(data: bytes, limit: int) -> None:
 
     The contents of a list or map follow its head, so one pass over the heads finds them all.
 
-    :raises CborError: if there are more.
+    :raises OverLimit: if there are more.
     """
     size = len(data)
     if size <= limit:
@@ -161,7 +165,7 @@ def check_count(data: bytes, limit: int) -> None:
         else:
             return  # the decoder refuses it, and gets no further
     if offset < size:
-        raise CborError(f"there are more than {limit} items")
+        raise OverLimit(f"there are more than {limit} items")
 
 
 _HARMLESS = frozenset((bytes, str, bool, type(None)))

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias, TypeVar, cast
 
 from .._calls.read_sets import LiveResult
 from .._calls.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
-from .._encoding.raft_types import Description, Query, RaftTypes, description_of, is_too_large
+from .._encoding.raft_types import Description, Query, RaftTypes, description_of
 from .._encoding.typed import DefaultField, TypedCodec
 from ..errors import (
     ConsensusError,
@@ -20,6 +20,7 @@ from ..errors import (
     RequestRefused,
     ResultUnavailable,
     for_python,
+    is_too_large,
 )
 from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls

@@ -11,9 +11,8 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.storage.executor import HeldExecutor
-from zlayer_consensus._encoding.raft_types import is_too_large
-from zlayer_consensus._encoding.typed import TypedCodec
-from zlayer_consensus.errors import ConversionError
+from zlayer_consensus._encoding.typed import TypedCodec, codec_for
+from zlayer_consensus.errors import ConversionError, is_too_large
 from zlayer_consensus.replicated import Sample
 from zlayer_consensus.replicated._node._failure_shares import AT_ONE_MEMBER, fails_too_often, updated_shares
 from zlayer_consensus.status import ReleaseStatus
@@ -96,6 +95,22 @@ def test_value_is_too_large_by_its_items_or_bytes_but_not_by_its_type(value: Any
     with pytest.raises(ConversionError) as raised:
         codec.encode(value)
     assert is_too_large(raised.value) == expected
+
+
+def test_value_is_not_too_large_because_a_constructor_says_so() -> None:
+    @dataclass
+    class Order:
+        count: int
+
+        def __post_init__(self) -> None:
+            if self.count > 5:
+                raise ValueError("an order has at most 5 items")
+
+    order = Order(5)
+    order.count += 1
+    with pytest.raises(ConversionError, match="at most 5 items") as raised:
+        codec_for(Order, "result").encode(order)
+    assert not is_too_large(raised.value)
 
 
 class OtherParameters:

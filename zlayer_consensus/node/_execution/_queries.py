@@ -9,10 +9,10 @@ from twisted.internet.interfaces import IReactorTime
 
 from ..._calls.read_sets import ReadSet
 from ..._encoding.calls import MAX_RESPONSE_BYTES
-from ..._encoding.raft_types import Query, RaftTypes, is_too_large
+from ..._encoding.raft_types import Query, RaftTypes
 from ..._encoding.results import result_for_client
 from ..._encoding.typed import encode_within
-from ...errors import ConversionError, DeadlineExceeded
+from ...errors import ConversionError, DeadlineExceeded, is_too_large, too_large
 
 
 class QueryCall:
@@ -67,7 +67,7 @@ class QueryCall:
             if not is_too_large(error):
                 raise
             advice = "return less at a time, for example page by page"
-            raise ConversionError(error.what, error.type_name, f"{error.problem}; {advice}") from None
+            raise too_large(error.what, error.type_name, f"{error.problem}; {advice}") from None
 
     def convert_large(self, result: object) -> object:
         """Like :meth:`convert`, in a thread, where the limits are higher."""
