@@ -19,7 +19,7 @@ list that begins with its kind, and refers to other nodes by their position, so 
 ``["list", node]``, ``["dict", key, value]`` and the other containers
     ``tuple`` has any number of items. ``fixed tuple`` has one node for each item.
 ``["custom", name]``
-    A type that the application's hooks convert. Only its name is known.
+    A type that the application has a conversion for. Only its name is known.
 """
 
 from __future__ import annotations
@@ -177,7 +177,7 @@ def type_text(shape: Shape, position: int) -> str:
     if kind == "optional":
         return f"{type_text(shape, rest[0])} | None"
     if kind == "custom":
-        return f"{rest[0]} (converted by hooks)"
+        return f"{rest[0]} (with a conversion)"
     if kind in _NAMES:
         return _NAMES[kind]
     items = ", ".join(type_text(shape, each) for each in rest)

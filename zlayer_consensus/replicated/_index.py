@@ -194,7 +194,7 @@ class Lookup(NamedTuple):
 
 @cache
 def _declared(index: Index, cls: type) -> DeclaredIndex:
-    form = form_of(cls, tagged=False, configure=None) if is_class_type(cls) else None
+    form = form_of(cls, tagged=False, conversions=None) if is_class_type(cls) else None
     field = str(index._field)
     if not isinstance(form, Record) or field not in form.fields:
         raise TypeError(f"the first argument of {index._title} must be a field, or the name of an inherited one")

@@ -33,7 +33,6 @@ from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
 import attrs
-import cattrs
 import cbor2
 import msgspec
 import pydantic
@@ -365,7 +364,7 @@ AS_IN_PYTHON = [
     "r = json.dumps(dict(self.i)), json.dumps(self.dd['a'])",
     "r = json.dumps([self.i, self.c], default=dict)",
     "r = json.dumps([self.s, self.q, self.ns], default=list), json.dumps([self.s, self.q, self.ns], default=repr)",
-    "r = pydantic.TypeAdapter(dict[str, int]).validate_python(self.i), cattrs.unstructure(self.d), cbor2.loads(cbor2.dumps(self.i))",
+    "r = pydantic.TypeAdapter(dict[str, int]).validate_python(self.i), cbor2.loads(cbor2.dumps(self.i))",
 ]
 
 RAISING = {

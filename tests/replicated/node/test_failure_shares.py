@@ -91,7 +91,7 @@ def test_highest_share_of_a_member_is_kept_until_all_voters_contradict_it() -> N
 
 @pytest.mark.parametrize(("value", "expected"), [([b""] * 11, True), ([bytes(1 << 20)] * 9, True), ([1], False)])
 def test_value_is_too_large_by_its_items_or_bytes_but_not_by_its_type(value: Any, expected: bool) -> None:
-    codec = TypedCodec(list[bytes], "result", max_items=10, max_depth=5, configure=None, max_bytes=100)
+    codec = TypedCodec(list[bytes], "result", max_items=10, max_depth=5, conversions=None, max_bytes=100)
     with pytest.raises(ConversionError) as raised:
         codec.encode(value)
     assert is_too_large(raised.value) == expected

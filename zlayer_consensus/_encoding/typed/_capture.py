@@ -417,7 +417,7 @@ def _form_of(declared: Form, value: Any) -> _Divisible | None:
 @lru_cache(1024)
 def _form_of_class(kind: type) -> Form:
     try:
-        return form_of(kind, tagged=False, configure=None)
+        return form_of(kind, tagged=False, conversions=None)
     except TypeError:
         return ANY
 

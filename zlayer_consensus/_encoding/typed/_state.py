@@ -32,7 +32,7 @@ class StateCodec:
 
     def __init__(self, kind: Any) -> None:
         self._name = "plain value" if kind is Any else declared_name(kind)
-        self.form = form_of(kind, tagged=False, configure=None)
+        self.form = form_of(kind, tagged=False, conversions=None)
         self.shape = shape_of(self.form)
 
     def capture(self, state: Any, *, checks: bool) -> Capture:

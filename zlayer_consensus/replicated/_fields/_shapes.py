@@ -22,7 +22,7 @@ def forms_of_fields(cls: type) -> dict[str, Form]:
 
     :raises TypeError: if the type of a field cannot be converted, or has an attribute that would not be saved.
     """
-    record = form_of(cls, tagged=False, configure=None)
+    record = form_of(cls, tagged=False, conversions=None)
     assert isinstance(record, Record)
     check_class_attributes(record, application=(cls,))
     return {name: field.form for name, field in record.fields.items()}
