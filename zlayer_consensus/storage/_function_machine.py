@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from zope.interface import alsoProvides, implementer
 
@@ -16,6 +16,23 @@ from ._interfaces import ApplyContext, INewCluster, IStateMachine, IStateTimers
 from ._verified import verify_machine
 
 _IMMUTABLE = (type(None), bool, int, float, str, bytes, tuple, frozenset)
+
+
+class _Definition(NamedTuple):
+    """The arguments of a machine after they were checked. It shares them with the machines that ``fresh`` makes.
+
+    :param initial_state: a copy that is never changed.
+    :param initial_data: the same, encoded.
+    """
+
+    initial_state: Any
+    initial_data: bytes
+    codec: StateCodec
+    apply: Callable[..., Any]
+    takes_context: bool
+    next_timer: Callable[[Any], int | None] | None
+    on_timer: Callable[[Any, ApplyContext], object] | None
+    on_new_cluster: Callable[[Any, ApplyContext], object] | None
 
 
 @implementer(IStateMachine)
@@ -61,30 +78,52 @@ class FunctionStateMachine:
                 "wrap it in a dict, a list or a class"
             )
 
-        self._takes_context = _takes_context(apply)
+        takes_context = _takes_context(apply)
+        if next_timer is not None or on_timer is not None:
+            check_function("next_timer", next_timer, "state")
+            check_function("on_timer", on_timer, "state", "context")
+        if on_new_cluster is not None:
+            check_function("on_new_cluster", on_new_cluster, "state", "context")
+
+        codec = _state_codec(initial_state, state_type)
+        check_class_attributes(codec.form, application=(apply, type(initial_state)))
+
+        definition = _Definition(
+            initial_state=copy.deepcopy(initial_state),
+            initial_data=b"".join(codec.chunks(initial_state)),
+            codec=codec,
+            apply=apply,
+            takes_context=takes_context,
+            next_timer=next_timer,
+            on_timer=on_timer,
+            on_new_cluster=on_new_cluster,
+        )
+        self._start(definition)
+
+    def _start(self, definition: _Definition) -> None:
+        """Enter the initial state. Nothing is checked, because a migration does this while an entry is applied."""
+        apply = definition.apply
+        self._definition = definition
         self._function = apply
+        self._takes_context = definition.takes_context
+        self._codec = definition.codec
         self.module_name: str = getattr(getattr(apply, "func", apply), "__module__", None) or ""
         """The module that defines ``apply``, or the function in that ``partial``.
 
         :meta private:
         """
-        self._arguments = (copy.deepcopy(initial_state), apply)
-        self._named = {"state_type": state_type}
-        if next_timer is not None or on_timer is not None:
-            self._add_timers(next_timer, on_timer)
-        if on_new_cluster is not None:
-            self._add_on_new_cluster(on_new_cluster)
-
-        self._codec = _state_codec(initial_state, state_type)
-        check_class_attributes(self._codec.form, application=(apply, type(initial_state)))
         self.state_shape = self._codec.shape
         self.cluster_shape: Shape | None = None
         """The shape that the cluster has recorded, which every snapshot must fit. The node sets it.
 
         :meta private:
         """
-        self._initial = b"".join(self._codec.chunks(initial_state))
-        self.state: Any = copy.deepcopy(initial_state)
+        self.state: Any = copy.deepcopy(definition.initial_state)
+
+        if definition.next_timer is not None:
+            self._add_timers(definition.next_timer, definition.on_timer)
+        if definition.on_new_cluster is not None:
+            self._add_on_new_cluster(definition.on_new_cluster)
 
     def __init_subclass__(cls) -> None:
         if "snapshot" in vars(cls):
@@ -99,16 +138,11 @@ class FunctionStateMachine:
         return not isinstance(value, _IMMUTABLE)
 
     def _add_timers(self, next_timer: Any, on_timer: Any) -> None:
-        check_function("next_timer", next_timer, "state")
-        check_function("on_timer", on_timer, "state", "context")
-        self._named |= {"next_timer": next_timer, "on_timer": on_timer}
         self.next_timer: Callable[[], int | None] = lambda: next_timer(self.state)
         self.on_timer: Callable[[ApplyContext], Any] = lambda context: on_timer(self.state, context)
         alsoProvides(self, IStateTimers)
 
     def _add_on_new_cluster(self, on_new_cluster: Any) -> None:
-        check_function("on_new_cluster", on_new_cluster, "state", "context")
-        self._named |= {"on_new_cluster": on_new_cluster}
         self.on_new_cluster: Callable[[ApplyContext], Any] = lambda context: on_new_cluster(self.state, context)
         alsoProvides(self, INewCluster)
 
@@ -119,15 +153,17 @@ class FunctionStateMachine:
         return self._function(self.state, command)
 
     def fresh(self) -> FunctionStateMachine:
-        """Return a new machine in the initial state."""
-        return FunctionStateMachine(*self._arguments, **self._named)
+        """Return a new machine in the initial state, with the same functions."""
+        machine = FunctionStateMachine.__new__(FunctionStateMachine)
+        machine._start(self._definition)
+        return machine
 
     def encode_initial_state(self) -> bytes:
         """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since.
 
         :meta private:
         """
-        return self._initial
+        return self._definition.initial_data
 
     def start_from(self, data: bytes) -> None:
         """Replace the state with an encoded initial state, which an older version of the type may have written.

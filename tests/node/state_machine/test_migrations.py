@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -270,6 +271,25 @@ class RiseTests(MigrationTestCase):
         self.upgrade(application)
         self.replace(1, application.replace(previous=1, migrate=None))
         self.assert_states_agree(new.State)
+
+    def test_class_attribute_that_has_changed_since_the_start_does_not_stop_the_members_at_the_rise(self) -> None:
+        @dataclass
+        class Prices:
+            cents: list[int]
+            formats = None
+
+        first = function_application([5], lambda state, command: None)
+        second = function_application(
+            Prices([]), lambda state, command: None, version=2, previous=first, migrate=lambda state, _: Prices(state)
+        )
+        self.start_cluster(first)
+        for node_id in (1, 2, 3):
+            self.replace(node_id, second)
+        self.assertEqual(self.applied_versions(), {1})
+
+        self.patch(Prices, "formats", {"en": "{:.2f}"})
+        self.cluster.until(lambda: self.applied_versions() == {2})
+        self.assertEqual(self.cluster.states(), [Prices([5])] * 3)
 
     def test_exception_in_migrate_stops_the_members_and_a_corrected_release_goes_on(self) -> None:
         def migrate(state: old.State, context: ApplyContext) -> new.State:
