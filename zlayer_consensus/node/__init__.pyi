@@ -36,6 +36,7 @@ from ._application._declaration import Declaration as Declaration
 from ._processors import declaration_of as declaration_of
 from ._state_machine._offline import OfflineReplica as OfflineReplica
 from ._application._previous import IMigrates as IMigrates
+from ._application._previous import running_types as running_types
 from ._own_processor import IOwnProcessor as IOwnProcessor
 from ._application._release_check import PendingTasks as PendingTasks
 from ._application._release_check import ReleaseCheck as ReleaseCheck

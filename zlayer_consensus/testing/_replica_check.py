@@ -14,7 +14,7 @@ from .._encoding.raft_types import RaftTypes
 from .._encoding.refusals import parts_of
 from .._encoding.typed import Capture
 from ..errors import ConversionError, DomainError
-from ..node import CommandApplied, ConsensusNode, TimerFired
+from ..node import CommandApplied, ConsensusNode, TimerFired, running_types
 from ..storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateTimers
 from ._difference import contrast, difference
 from ._node_internals import NodeInternals
@@ -50,7 +50,7 @@ class ReplicaCheck:
         def changed(change: object) -> None:
             if self.is_enabled and isinstance(change, CommandApplied):
                 with suppress(ConversionError):  # its caller is told
-                    self._compare_outcome(node.node_id, change, types)
+                    self._compare_outcome(node.node_id, change, running_types(node.machine, types))
             if self.is_enabled and isinstance(change, CommandApplied | TimerFired):
                 self._compare_state(node, change)
 

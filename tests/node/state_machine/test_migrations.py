@@ -84,7 +84,7 @@ class BeforeTheRiseTests(MigrationTestCase):
         self.assertEqual(self.propose(1, new.Allocate("emil"), retry=False), new.Lease("ip2", "emil"))
         self.assertEqual(self.propose(2, old.Allocate("finn")), old.Lease("ip4", "finn"))
         self.assert_states_agree(old.State)
-        self.assertEqual(changes[-1], CommandApplied(changes[-1].index, new.Allocate("finn"), new.Lease("ip4", "finn")))
+        self.assertEqual(changes[-1], CommandApplied(changes[-1].index, old.Allocate("finn"), old.Lease("ip4", "finn")))
 
     def test_queries_work_whether_or_not_clients_may_send_them(self) -> None:
         lease = new.Lease("ip1", "anna")
@@ -102,7 +102,7 @@ class BeforeTheRiseTests(MigrationTestCase):
         changes: list[Any] = []
         self.node.on_state_change(changes.append)
         self.cluster.error(self.node.propose(new.Release("ip9")), new.NoSuchLease)
-        self.assertIsInstance(changes[-1].error, new.NoSuchLease)
+        self.assertIsInstance(changes[-1].error, old.NoSuchLease)
         self.assertEqual(self.cluster.error(self.node.query(new.Lookup("ip9")), new.NoSuchLease).message, "ip9")
 
         self.upgrade(ids=(2, 3))
@@ -125,8 +125,20 @@ class BeforeTheRiseTests(MigrationTestCase):
         self.assertEqual(error.message, "version 2")
 
     def test_new_field_is_too_new_for_the_check_while_the_leader_has_not_applied_the_rise(self) -> None:
-        check = parts(self.node).processor._command_check  # type: ignore[attr-defined]  # that of a state machine
-        self.assertRaises(CommandTooNew, check.check, new.Allocate("dora", note="x"), 0, 0)
+        for node_id in (2, 3):
+            self.replace(node_id, new.application)
+        self.cluster.result(self.node.transfer_leadership(1))
+        self.cluster.until(lambda: self.node.metrics().cluster_version == 2)
+        _ = parts(self.node).pauses.pause()
+        self.cluster.until(lambda: parts(self.node).core.settled_membership.levels.application == 2)
+
+        self.assertEqual(self.node.metrics().applied_version, 1)
+        self.cluster.error(self.node.propose(new.Allocate("dora", note="x"), retry=False), CommandTooNew)
+
+    def test_command_version_of_previous_application_holds_until_the_rise(self) -> None:
+        previous = old.application.replace(command_version=lambda command: 2 if command.owner == "late" else 1)
+        node = self.replace(1, new.application.replace(previous=previous))
+        self.cluster.error(node.propose(new.Allocate("late")), CommandTooNew)
 
     def test_member_can_go_back_with_a_snapshot_of_the_new_release(self) -> None:
         self.propose(1, new.Allocate("dora"))

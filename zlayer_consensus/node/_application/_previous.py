@@ -11,11 +11,12 @@ from typing import Any, Final
 
 from zope.interface import Attribute, alsoProvides, implementer
 
+from ..._encoding.raft_types import RaftTypes
 from ..._encoding.shapes import Shape
 from ..._encoding.typed import Capture
 from ..._util.functions import check_has_run
 from ...storage import ApplyContext, FunctionStateMachine, INewCluster, IStateTimers, IStateVersions
-from ._previous_calls import CheckFunction, PreviousCalls, QueryFunction, Stage
+from ._previous_calls import CheckFunction, PreviousQueries, QueryFunction, Stage
 
 _FIRST_ENTRY: Final = 1
 
@@ -28,6 +29,7 @@ class IMigrates(IStateVersions):
     """
 
     own: FunctionStateMachine = Attribute("The machine of the newest application, only for describing it.")
+    types: RaftTypes = Attribute("The types of the application that runs now, which ``apply`` takes and returns.")
 
     def restore_version(version: int, chunks: AsyncIterator[bytes]) -> Awaitable[None]:
         """Like ``restore``, for a snapshot that was taken while the cluster worked at ``version``."""
@@ -36,12 +38,22 @@ class IMigrates(IStateVersions):
         """Return a function that calls the application's own ``query`` or a previous one, whichever fits the state."""
 
     def adapt_check(own: CheckFunction | None) -> CheckFunction | None:
-        """Do the same for ``check_command``."""
+        """Do the same for ``check_command``. Like ``apply``, it takes commands of the application that runs now."""
+
+
+def running_types(machine: object, own: RaftTypes) -> RaftTypes:
+    """Return the types of the commands and results of a machine's ``apply``, until its version changes.
+
+    :param own: the types of the application from which the machine was made.
+    """
+    if IMigrates.providedBy(machine):
+        return IMigrates(machine).types
+    return own
 
 
 @implementer(IMigrates, INewCluster)
 class MigratingMachine(FunctionStateMachine):
-    """Passes every call on to the machine for the cluster's version. Callers see only the newest commands and results.
+    """Passes every call on to the machine for the cluster's version.
 
     Each change of the stage creates a new machine. So the former state is freed, and a snapshot or a digest that is
     under way keeps the codec with which it has started.
@@ -55,8 +67,6 @@ class MigratingMachine(FunctionStateMachine):
         self.own = self._newest.template
         self._stage = self._newest
         self._machine = self.own.fresh()
-        self._previous: PreviousCalls | None = None
-        """Translates calls while the stage is not the newest one."""
 
         if any(IStateTimers.providedBy(each.template) for each in stages):
             self.next_timer = self._earliest_deadline
@@ -69,10 +79,11 @@ class MigratingMachine(FunctionStateMachine):
         self._machine.state = None  # free it now: a machine with timers refers to itself
         self._stage = stage
         self._machine = machine
-        if stage is self._newest:
-            self._previous = None
-        else:
-            self._previous = PreviousCalls(stage, self._newest.types)
+
+    @property
+    def types(self) -> RaftTypes:
+        """See :class:`IMigrates`."""
+        return self._stage.types
 
     def _stage_at(self, version: int) -> Stage:
         return next((each for each in self._stages if version <= each.version), self._newest)
@@ -110,10 +121,8 @@ class MigratingMachine(FunctionStateMachine):
     # Calls
 
     def apply(self, command: Any, context: ApplyContext) -> Any:
-        """Apply a command of the newest application."""
-        if self._previous is None:
-            return self._machine.apply(command, context)
-        return self._previous.apply(self._machine, command, context)
+        """Apply a command of the application that runs now."""
+        return self._machine.apply(command, context)
 
     def adapt_query(self, own: QueryFunction | None) -> QueryFunction | None:
         """See :class:`IMigrates`."""
@@ -122,9 +131,9 @@ class MigratingMachine(FunctionStateMachine):
 
         @wraps(own)  # for the report about a slow function
         def answer(state: Any, query: Any) -> object:
-            if self._previous is None:
+            if self._stage is self._newest:
                 return own(state, query)
-            return self._previous.query(state, query)
+            return PreviousQueries(self._stage, self._newest.types).query(state, query)
 
         return answer
 
@@ -134,9 +143,10 @@ class MigratingMachine(FunctionStateMachine):
             return None
 
         def check_command(state: Any, command: Any, quota_bytes: int) -> None:
-            if self._previous is not None:
-                return self._previous.check_command(state, command, quota_bytes)
-            return None if own is None else own(state, command, quota_bytes)
+            check = own if self._stage is self._newest else self._stage.check_command
+            if check is None:
+                return None
+            return check(state, command, quota_bytes)
 
         return check_command
 

@@ -1,6 +1,6 @@
-"""Lets a previous application handle calls that have the classes of the newest one.
+"""Lets a previous application answer queries that have the classes of the newest one.
 
-The previous application is a copy of the code, so it has classes of its own, with the same names. A call is converted
+The previous application is a copy of the code, so it has classes of its own, with the same names. A query is converted
 as if it were sent to a member that still runs that code: it is encoded, and decoded again. So is its outcome.
 """
 
@@ -39,8 +39,8 @@ class Stage(NamedTuple):
     migrate: Callable[[Any, ApplyContext], Any] | None
 
 
-class PreviousCalls:
-    """Calls the functions of a previous application.
+class PreviousQueries:
+    """Calls the ``query`` function of a previous application.
 
     :param types: those of the newest application, which the callers use.
     """
@@ -51,35 +51,6 @@ class PreviousCalls:
         self._new = types
         self._query_classes: dict[type, type] = {}
         """For a query class of the newest application, that of the previous one."""
-
-    def apply(self, machine: FunctionStateMachine, command: Any, context: ApplyContext) -> Any:
-        """Apply a command to a machine of the previous application, and return the result."""
-        old_command = self._old_command(command)
-        with self._new_refusals():
-            result = machine.apply(old_command, context)
-
-        try:
-            data = self._old.response_codec(old_command).encode(result)
-            return self._new.response_codec(command).decode(data)
-        except Exception:  # the command has taken effect; the node tells its caller if the result is unavailable
-            return result
-
-    def check_command(self, state: Any, command: Any, quota_bytes: int) -> None:
-        """Call its ``check_command``, if it has one.
-
-        :raises CommandTooNew: if it does not know the command. The version may have risen before the state follows.
-        """
-        check = self._stage.check_command
-        if check is None:
-            return None
-        try:
-            old_command = self._old_command(command)
-        except ConversionError as error:
-            raise self._too_new(error.problem) from None
-        return check(state, old_command, quota_bytes)
-
-    def _old_command(self, command: Any) -> Any:
-        return self._old.decode_request(self._new.encode_request(command))
 
     def query(self, state: Any, query: Any) -> object:
         """Call its ``query``.
@@ -140,7 +111,7 @@ class PreviousCalls:
 
     @contextmanager
     def _new_refusals(self) -> Iterator[None]:
-        """Give a refusal the class of the newest application, for subscribers and callers in this process."""
+        """Give a refusal the class of the newest application, for callers in this process."""
         try:
             yield
         except DomainError as error:

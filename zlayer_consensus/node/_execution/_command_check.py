@@ -11,7 +11,6 @@ from ..._access.admission import RefusalLog
 from ..._encoding.refusals import parts_of
 from ...errors import (
     CommandRefused,
-    CommandTooNew,
     DomainError,
     QuotaExceeded,
 )
@@ -65,8 +64,6 @@ class CommandCheck(Part):
 
             if isinstance(error, QuotaExceeded):
                 self._refusals.log("node {node} refuses writes: {error}", node=self._me.node_id, error=str(error))
-                raise
-            if isinstance(error, CommandTooNew):  # the check of a previous application cannot be given this command
                 raise
             if isinstance(error, DomainError):
                 raise CommandRefused(*parts_of(error)) from error

@@ -75,7 +75,7 @@ class Replica:
             self.will_raise = False
             self._has_raised = True
             raise ApplyBroken("the application has a fault at this member")
-        raw = self._ledger.understood(self._source, command, context.index)
+        raw = self._ledger.understood(self._source, self.machine, command, context.index)
         try:
             result = self.machine.apply(command, context)
         except DomainError as error:
