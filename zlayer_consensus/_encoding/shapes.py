@@ -45,21 +45,24 @@ class Change(NamedTuple):
     compatible: bool
 
 
-def changes(old: Shape, new: Shape, path: str) -> list[Change]:
+def changes(old: Shape, new: Shape, path: str, *, defaults_are_sent: bool = False) -> list[Change]:
     """Return how the type with the shape ``new`` differs from that with the shape ``old``.
 
     The order of fields and members, and the name of a class that is not a tag, do not count as differences. A class
     that is used in several places is reported only for the first one.
 
     :param path: the name of the whole value, such as ``request`` or ``state``.
+    :param defaults_are_sent: whether values are encoded with all their fields. A field may then get a default, or
+        another one.
     """
-    return list(_Comparison(old, new).types(0, 0, path))
+    return list(_Comparison(old, new, defaults_are_sent).types(0, 0, path))
 
 
 class _Comparison:
-    def __init__(self, old: Shape, new: Shape) -> None:
+    def __init__(self, old: Shape, new: Shape, defaults_are_sent: bool) -> None:
         self._old = old
         self._new = new
+        self._defaults_are_sent = defaults_are_sent
         self._compared: set[tuple[int, int]] = set()
 
     def types(self, old: int, new: int, path: str) -> Iterator[Change]:
@@ -120,7 +123,8 @@ class _Comparison:
                 new, new_default = after[name]
                 yield from self.types(old, new, field)
                 if old_default != new_default:
-                    yield Change(f"{field} {_change_of_default(old_default, new_default)}", False)
+                    is_harmless = self._defaults_are_sent and new_default is not None
+                    yield Change(f"{field} {_change_of_default(old_default, new_default)}", is_harmless)
 
 
 def _step(kind: str, position: int) -> str:

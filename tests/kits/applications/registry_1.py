@@ -105,5 +105,7 @@ def make_machine() -> zc.FunctionStateMachine:
     )
 
 
-TYPES = zc.declare_raft_types(Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup)
+TYPES = zc.declare_raft_types(
+    Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup, local_queries=OwnedBy
+)
 application = zc.Application(make_machine, name="registry", types=TYPES, query=query, check_command=check_command)

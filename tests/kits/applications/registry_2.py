@@ -128,7 +128,9 @@ def make_machine() -> zc.FunctionStateMachine:
     )
 
 
-TYPES = zc.declare_raft_types(Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup | CountFree)
+TYPES = zc.declare_raft_types(
+    Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup | CountFree, local_queries=OwnedBy
+)
 application = zc.Application(
     make_machine,
     name="registry",

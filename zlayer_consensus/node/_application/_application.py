@@ -15,10 +15,10 @@ from ..._encoding.raft_types import (
     declare_raft_types,
     description_of,
 )
-from ..._encoding.shapes import changes as changes_of_shape
 from ..._util.addresses import name_rule
 from ..._util.functions import check_function
 from ...storage import ApplyContext, FunctionStateMachine, IStateMachine, verify_machine
+from ._growth import check_growth
 from ._previous import MigratingMachine
 from ._previous_calls import Stage
 
@@ -291,18 +291,14 @@ def _tell_refusals_apart(old: Stage, new: Stage) -> None:
 
 
 def _check_previous(old: Application, new: Application) -> None:
-    """Check that the commands and results of an application can do what those of the previous one can."""
+    """Check that an application can take the place of the previous one, and of those in its chain."""
     if old.name != new.name:
         raise ValueError(f"previous has the name {old.name}, which cannot change to {new.name}")
 
-    found = changes_of_shape(old.types.request_codec.shape, new.types.request_codec.shape, "request")
-    found += changes_of_shape(old.types.response_shape, new.types.response_shape, "response")
-    for change in found:
-        if not change.compatible:
-            raise ValueError(
-                f"compared with previous, {change.sentence}. Commands and results can only grow, because clients have "
-                "them: restore the old declaration, and add a field or a class instead"
-            )
+    earlier: Application | None = old
+    while earlier is not None:  # a local query may be missing from a version in between
+        check_growth(earlier.types, new.types, old.version)
+        earlier = earlier.previous
 
 
 def _check_functions(arguments: dict[str, Any]) -> None:
@@ -322,9 +318,12 @@ def _check_functions(arguments: dict[str, Any]) -> None:
 
 
 def _check_queries_are_handled(query: object, types: RaftTypes[Any, Any] | None) -> None:
-    has_client_queries = types is not None and types.client_queries is not None
-    if has_client_queries and query is None:
+    if types is None or query is not None:
+        return
+    if types.client_queries is not None:
         raise TypeError("the types have client_queries, so the application needs a query function")
+    if types.local_queries is not None:
+        raise TypeError("the types have local_queries, so the application needs a query function")
 
 
 def _check_client_functions_are_used(arguments: dict[str, Any], types: RaftTypes[Any, Any] | None) -> None:

@@ -1,0 +1,44 @@
+"""The check that a release can exchange calls with its ``previous`` one: they may only have grown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..._encoding.raft_types import RaftTypes
+from ..._encoding.shapes import Change, changes
+
+
+def check_growth(old: RaftTypes, new: RaftTypes, previous_version: int) -> None:
+    """Check that the commands, queries and results of a release can do what those of an earlier one can.
+
+    :param previous_version: the number that can replace the release's ``previous`` once it is not needed any more.
+    :raises ValueError: if they cannot.
+    """
+    for change in _changes_of_calls(old, new):
+        if not change.compatible:
+            raise ValueError(
+                f"compared with previous, {change.sentence}. Commands, queries and results can only grow, because "
+                "clients have them: a class may gain fields with defaults, and a union or an enum new members. "
+                "To change a class that is also a part of the state, keep it as it was for callers, and give the state "
+                "a class of its own (docs/howto/machine-changes.rst). If the cluster's version has risen already, "
+                f"pass previous={previous_version} instead of the copy"
+            )
+
+
+def _changes_of_calls(old: RaftTypes, new: RaftTypes) -> Iterator[Change]:
+    # The cluster records these two, including their defaults.
+    yield from changes(old.request_codec.shape, new.request_codec.shape, "request")
+    yield from changes(old.response_shape, new.response_shape, "response")
+
+    # The others are sent with all their fields, so another default changes no value.
+    open_now = new.shapes_for_clients()
+    for parameter, before in old.shapes_for_clients().items():
+        if parameter in open_now:
+            yield from changes(before, open_now[parameter], parameter, defaults_are_sent=True)
+        else:
+            yield Change(f"{parameter} was removed", False)
+
+    declared_now = new.shapes_of_calls()
+    for path, before in old.shapes_of_calls().items():
+        if path in declared_now:  # a local query may be removed, because its callers are a part of the release
+            yield from changes(before, declared_now[path], path, defaults_are_sent=True)
