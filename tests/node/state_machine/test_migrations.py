@@ -341,6 +341,10 @@ class RefusalTests(MigrationTestCase):
         self.replace(1, new.without_copy)
         self.assert_states_agree(new.State)
 
+    def test_data_that_needs_the_copy_is_refused_without_advice_to_delete_it(self) -> None:
+        self.start_cluster()
+        self.assertNotIn("delete", str(self.refusal(1, new.without_copy, TypesChanged)))
+
     def test_previous_cannot_be_dropped_or_changed_after_the_rise(self) -> None:
         self.start_cluster()
         self.upgrade()
@@ -364,6 +368,7 @@ class RefusalTests(MigrationTestCase):
         self.start_cluster()
         error = self.refusal(1, new.without_copy.replace(previous=None), TypesChanged)
         self.assertIn("a copy of the old code as previous", error.remedy)
+        self.assertIn("During development, delete the data directories", str(error))
 
     def test_node_refuses_a_machine_that_is_not_from_its_application(self) -> None:
         self.install(new.application)
