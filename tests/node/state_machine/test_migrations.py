@@ -135,6 +135,13 @@ class BeforeTheRiseTests(MigrationTestCase):
         self.assertEqual(self.node.metrics().applied_version, 1)
         self.cluster.error(self.node.propose(new.Allocate("dora", note="x"), retry=False), CommandTooNew)
 
+    def test_new_field_is_too_new_at_a_node_that_has_no_configuration_yet(self) -> None:
+        self.cluster.result(self.node.transfer_leadership(2))
+        joining = self.cluster.make(4)
+        proposed = joining.propose(new.Allocate("dora", note="x"))
+        self.cluster.result(self.cluster.leader().add_learner(4, joining.peer_address))
+        self.cluster.error(proposed, CommandTooNew)
+
     def test_command_version_of_previous_application_holds_until_the_rise(self) -> None:
         previous = old.application.replace(command_version=lambda command: 2 if command.owner == "late" else 1)
         node = self.replace(1, new.application.replace(previous=previous))

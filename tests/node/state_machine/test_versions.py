@@ -96,6 +96,16 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.settle()
         self.assertEqual(self.cluster.states(), [4 * 2 * 2 * 2] * 3)
 
+    def test_new_command_at_a_node_that_has_no_configuration_yet_does_not_reach_the_old_leader(self) -> None:
+        self.install(counter(2))
+        joining = self.cluster.make(4)
+        too_new = self.propose(4, "multiply", 2)
+        known = self.propose(4, "add", 3)
+        self.cluster.result(self.cluster.leader().add_learner(4, joining.peer_address))
+
+        self.cluster.error(too_new, CommandTooNew)
+        self.assertEqual(self.cluster.result(known), 3)
+
     def test_command_is_refused_as_too_new_if_command_version_returns_none(self) -> None:
         node = self.replace(1, Application(lambda: Counter(1), command_version=lambda command: None))  # type: ignore[arg-type, return-value]
         self.failureResultOf(node.propose(["divide", 2], retry=False), CommandTooNew)
