@@ -118,6 +118,7 @@ class FunctionStateMachine:
 
         :meta private:
         """
+        self._previous_classes = frozenset[type]()
         self.state: Any = copy.deepcopy(definition.initial_state)
 
         if definition.next_timer is not None:
@@ -158,6 +159,14 @@ class FunctionStateMachine:
         machine._start(self._definition)
         return machine
 
+    def take_over(self, state: Any, previous: FunctionStateMachine) -> None:
+        """Replace the state by one that was migrated from the state of another machine.
+
+        :meta private:
+        """
+        self.state = state
+        self._previous_classes = previous._previous_classes | previous._codec.classes
+
     def encode_initial_state(self) -> bytes:
         """Return the initial state encoded for :meth:`start_from`, regardless of the commands applied since.
 
@@ -194,7 +203,7 @@ class FunctionStateMachine:
 
         :meta private:
         """
-        return self._codec.chunks(capture or self.state, self.cluster_shape)
+        return self._codec.chunks(capture or self.state, self.cluster_shape, self._previous_classes)
 
     def digest_steps(self, capture: Capture | None = None) -> Iterator[bytes]:
         """Hash the state, or a capture, in short steps. The last one yields the digest, all others empty bytes.
@@ -203,7 +212,7 @@ class FunctionStateMachine:
 
         :meta private:
         """
-        return self._codec.digest(capture or self.state)
+        return self._codec.digest(capture or self.state, self._previous_classes)
 
     async def restore(self, chunks: AsyncIterator[bytes]) -> None:
         """Replace the state by the snapshot in ``chunks``. Each chunk is decoded when it arrives."""

@@ -408,6 +408,11 @@ class RehearsalTests(MigrationTestCase):
     def test_result_that_cannot_be_saved_holds_the_version_back(self) -> None:
         self.assert_held_back(new.unsavable, "saving the result of the migration to version 2 fails: state.free")
 
+    def test_instance_of_the_copys_class_in_the_result_is_blamed_on_the_migration(self) -> None:
+        forgetful = new.application.replace(migrate=lambda state, context: state)
+        problem = f"migrate has left the copy's {old.__name__}.State in the state; convert it to {new.__name__}.State"
+        self.assert_held_back(forgetful, problem)
+
     def test_migration_that_returns_nothing_holds_the_version_back(self) -> None:
         self.assert_held_back(new.application.replace(migrate=lambda state, context: None), "must return the new state")
 

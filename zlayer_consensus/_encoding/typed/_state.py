@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from contextlib import contextmanager
 from hashlib import sha256
 from typing import Any
@@ -12,7 +12,7 @@ from ..plain import SCALARS, Problem, shown
 from ..shapes import Shape
 from ._capture import Capture
 from ._declared import declared_name, form_of, is_class_type
-from ._forms import form_of_shape, path_of_problem, shape_of
+from ._forms import Namesake, classes_in, form_of_shape, path_of_problem, shape_of
 from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
 from .compare import contents
 
@@ -34,15 +34,19 @@ class StateCodec:
         self._name = "plain value" if kind is Any else declared_name(kind)
         self.form = form_of(kind, tagged=False, conversions=None)
         self.shape = shape_of(self.form)
+        self.classes = frozenset(classes_in(self.form))
 
     def capture(self, state: Any, *, checks: bool) -> Capture:
         """Return a capture that is yet to be taken. One for :meth:`chunks` needs ``checks``."""
         return Capture(self.form, state, checks=checks)
 
-    def chunks(self, state: Any, old_shape: Shape | None = None) -> Iterator[bytes]:
+    def chunks(
+        self, state: Any, old_shape: Shape | None = None, previous_classes: Set[type] = frozenset()
+    ) -> Iterator[bytes]:
         """Yield the chunks of a snapshot, and empty ones for steps that have no output.
 
         :param old_shape: the shape of an older type, which must be able to read the snapshot.
+        :param previous_classes: the classes of the state from which this one was migrated, for errors.
         :raises ConversionError: if the state would not be restored unchanged, or does not fit ``old_shape``.
         """
         yield _MAGIC
@@ -54,7 +58,7 @@ class StateCodec:
         if isinstance(state, Capture):
             state, repeated = yield from state.value()
 
-        with _converting(self._name):
+        with _converting(self._name, previous_classes):
             try:
                 for record, _ in Writer(checks=True, repeated=repeated).steps(self.form, state):
                     yield record[:_CHUNK]
@@ -93,17 +97,18 @@ class StateCodec:
         problem = f"{second} is the same object as {first}, and would come back as another one: keep it in one "
         raise ConversionError("state", self._name, problem + "of these places, and its key in the other") from None
 
-    def digest(self, state: Any) -> Iterator[bytes]:
+    def digest(self, state: Any, previous_classes: Set[type] = frozenset()) -> Iterator[bytes]:
         """Yield empty bytes for each step, and finally the digest of the state.
 
         Equal states have equal digests, also if one has a newer type whose new fields have their defaults.
 
+        :param previous_classes: see :meth:`chunks`.
         :raises ConversionError: if the state cannot be encoded.
         """
         hasher = sha256()
         if isinstance(state, Capture):
             state, _ = yield from state.value()
-        with _converting(self._name):
+        with _converting(self._name, previous_classes):
             for _, encoding in Writer(checks=False).steps(self.form, state):
                 hasher.update(encoding)
                 yield b""
@@ -138,10 +143,12 @@ class StateReader:
 
 
 @contextmanager
-def _converting(name: str) -> Iterator[None]:
+def _converting(name: str, previous_classes: Set[type] = frozenset()) -> Iterator[None]:
     try:
         yield
     except Problem as problem:
+        if isinstance(problem, Namesake) and problem.kind in previous_classes:
+            problem.reason = f"migrate has left the copy's {problem.got} in the state; convert it to {problem.expected}"
         raise ConversionError("state", name, problem.at("state")) from problem.__cause__
 
 

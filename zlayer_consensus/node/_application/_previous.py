@@ -108,7 +108,7 @@ class MigratingMachine(FunctionStateMachine):
             raise TypeError(f"migrate must return the new state, which apply changes in place, not {state!r:.80}")
 
         machine = stage.template.fresh()
-        machine.state = state
+        machine.take_over(state, self._machine)
         self._use(stage, machine)
 
     async def restore_version(self, version: int, chunks: AsyncIterator[bytes]) -> None:
