@@ -33,6 +33,29 @@ def annotations_of(annotated: Any) -> dict[str, Any]:
     return get_annotations(annotated, format=Format.FORWARDREF)
 
 
+def is_annotated_as(marker: object, hint: Any, owner: type) -> bool:
+    """Return whether an annotation in a class is a marker such as ``ClassVar``, with or without an argument.
+
+    The argument is not evaluated, since it may need names that only type checkers import.
+    """
+    if isinstance(hint, typing.ForwardRef):
+        hint = hint.__forward_arg__
+    if isinstance(hint, str):
+        hint = _look_up(hint.partition("[")[0].strip("'\" "), owner)
+    return hint is marker or typing.get_origin(hint) is marker
+
+
+def _look_up(dotted_name: str, owner: type) -> object:
+    """Return what a name means in the module of a class, or else in ``typing``; None if neither has it."""
+    names = dotted_name.split(".")
+    found: object = sys.modules.get(owner.__module__)
+    for name in names:
+        found = getattr(found, name, None)
+    if found is None:  # it is imported in a function, or only for type checkers
+        return vars(typing).get(names[-1])
+    return found
+
+
 def hints_of_method(function: Any, owner: type, names: Container[str]) -> dict[str, Any]:
     """Return the types of some parameters of a method; ``return`` names that of the result.
 

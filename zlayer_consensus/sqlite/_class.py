@@ -22,6 +22,7 @@ class ReplicatedDatabase(Replicated):
 
     __slots__ = ()
     _EMPTY_MIGRATION = '""'
+    _HOW_TO_SAVE = "keep it in a table of self.db"
     migrations: ClassVar[Mapping[Any, Migration]] = {}
 
     @property

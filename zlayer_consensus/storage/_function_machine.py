@@ -55,8 +55,8 @@ class FunctionStateMachine:
     :param on_timer: ``on_timer(state, context)`` executes the timers that are due. Give both functions, or neither.
     :param on_new_cluster: ``on_new_cluster(state, context)`` changes the state at the first entry of a cluster that was
         restored; see :ref:`new-cluster`. With it, the machine provides :class:`~zlayer_consensus.storage.INewCluster`.
-    :raises TypeError: if an argument is unsuitable. Also if a class in the state's type has a list, dict or set
-        without an annotation, such as ``jobs = []``, which would not be saved. A name in capitals is a constant.
+    :raises TypeError: if an argument is unsuitable. Also if a class in the state's type has a class attribute that
+        can be changed, such as ``jobs = []``, and is no ``ClassVar``; see :ref:`class-attributes`.
     :raises ConversionError: if the initial state does not match its type.
     """
 
@@ -86,7 +86,7 @@ class FunctionStateMachine:
             check_function("on_new_cluster", on_new_cluster, "state", "context")
 
         codec = _state_codec(initial_state, state_type)
-        check_class_attributes(codec.form, application=(apply, type(initial_state)))
+        check_class_attributes(codec.form)
 
         definition = _Definition(
             initial_state=copy.deepcopy(initial_state),

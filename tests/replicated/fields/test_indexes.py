@@ -76,7 +76,7 @@ _ASCENDING: dict[Any, list[Any]] = {
 @pytest.mark.parametrize("kind", _ASCENDING, ids=str)
 def test_values_are_in_the_order_of_python_before_and_after_they_are_stored(kind: Any) -> None:
     with decimal.localcontext(decimal.Context(prec=2, traps=[decimal.FloatOperation, decimal.Inexact])):
-        member = Member(_with_value(kind, VALUES=_ASCENDING[kind]))
+        member = Member(_with_value(kind, VALUES=tuple(_ASCENDING[kind])))
     keys = [-n for n in range(len(_ASCENDING[kind]))]
     lookups = "r = list(self.find())\nfor value in self.VALUES: r += self.find(value)"
     fill = "for n, value in enumerate(self.VALUES): self.items[-n] = self.ITEM(value)"
@@ -235,7 +235,7 @@ def test_older_member_drops_an_index_whose_attribute_has_another_type_and_goes_o
     old = Member(_with_value(int))
     old.run("self.items[1] = self.ITEM(7)")
     migrations = {"list": lambda data: data["items"][1].update(value=[7])}
-    new = Member(_with_value(list[int], find=len, migrations=migrations), old)
+    new = Member(_with_value(list[int], find=staticmethod(len), migrations=migrations), old)
     old.apply(new.latest)
     new.run("self.items[1].value.append(8)")
     old.apply(new.latest)
@@ -249,7 +249,7 @@ def test_older_member_drops_an_index_whose_attribute_has_another_type_and_goes_o
 
 def test_lookup_in_a_dropped_index_raises_although_the_field_can_be_used() -> None:
     old = Member(_with_value(Enum("Size", {"ONE": 1})))
-    old.apply(Member(_with_value(Enum("Size", {"ONE": 1, "PAIR": (1, 2)}), find=len), old).latest)
+    old.apply(Member(_with_value(Enum("Size", {"ONE": 1, "PAIR": (1, 2)}), find=staticmethod(len)), old).latest)
     assert old.ask("r = len(self.items)") == "0"
     with pytest.raises(RuntimeError, match=r"App\.find cannot sort items, which another release has changed"):
         old.ask("self.find()")

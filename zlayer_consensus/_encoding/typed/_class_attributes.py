@@ -1,121 +1,164 @@
-"""Refuses a class attribute that looks like a part of the state, but is no field and so would never be saved."""
+"""Refuses a class attribute that can hold a part of the state, but is no field and so would never be saved."""
 
 from __future__ import annotations
 
-import ast
-import inspect
-import sys
-from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Container, Iterable, Iterator
+import datetime as dt
+import enum
+import numbers
+import re
+from collections.abc import Iterable, Iterator
 from pathlib import PurePath
-from textwrap import indent
-from typing import Final
+from typing import ClassVar, Final, NamedTuple, get_origin
+from uuid import UUID
 
-from ..annotations import annotations_of
+import attrs
+
+from ..annotations import annotations_of, is_annotated_as
 from ..models import is_model
-from ._declared import field_names
-from ._forms import Form, Record, forms_in, type_name
+from ._declared import field_names, is_class_type
+from ._forms import Form, Record, forms_in
 
-_CONTAINERS: Final = (list, dict, set, defaultdict, OrderedDict, Counter)
-_OWN_SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef)
-_LIBRARY_DIRECTORIES: Final = frozenset(("site-packages", "dist-packages"))
+_IMMUTABLE: Final = (
+    type(None),
+    numbers.Number,  # Decimal is one, too
+    str,
+    bytes,
+    enum.Enum,
+    dt.date,
+    dt.time,
+    dt.timedelta,
+    dt.tzinfo,
+    UUID,
+    PurePath,
+    re.Pattern,
+    type,
+)
 
 
-def check_class_attributes(form: Form, application: Iterable[object]) -> None:
-    """Refuse a list, dict or set without an annotation, as in ``jobs = []``, in any class that a form contains.
+class Unsaved(NamedTuple):
+    """A class attribute that breaks the rule.
 
-    :param application: some classes or functions of the application. Their packages do not count as libraries, even if
-        they are installed like one.
-    :raises TypeError: if there is one, unless its name is in capitals, or a library defines it.
+    :param kind: the class of the state.
+    :param owner: that class, or its base that has the attribute.
     """
-    own_packages = {_package_of(each) for each in application}
-    for inner in forms_in(form):
-        if not isinstance(inner, Record):
-            continue
-        for owner, name in _containers_without_annotation(inner.kind):
-            if _is_constant(owner, name) or _is_of_library(inner.kind, owner, name, own_packages):
-                continue
-            raise TypeError(
-                f"{type_name(owner)}.{_as_written(owner, name)} has no annotation, so it is no field: all instances "
-                "share it, and a restart loses what it holds. If it is not a part of the state, annotate it with "
-                "ClassVar, which changes no saved data. Otherwise make it a field with an annotation and a default "
-                "factory, which needs a new version of the application. If members are running, read its contents at "
-                "each of them before you restart any"
-            )
+
+    kind: type
+    owner: type
+    name: str
+
+    @property
+    def written_name(self) -> str:
+        """The name without the prefix that Python gives to one that begins with two underscores."""
+        prefix = f"_{self.owner.__name__.lstrip('_')}"
+        if self.name.startswith(f"{prefix}__"):
+            return self.name.removeprefix(prefix)
+        return self.name
+
+    @property
+    def title(self) -> str:
+        """The name with that of its class."""
+        return f"{self.owner.__name__}.{self.written_name}"
 
 
-def _containers_without_annotation(kind: type) -> Iterator[tuple[type, str]]:
-    """Yield the name of each such attribute that instances see, after the class that has it."""
-    declared = set(field_names(kind))
+def check_class_attributes(form: Form, *, has_versions: bool = True) -> None:
+    """Check that each class attribute in a form is a field, a descriptor, an immutable value or a ``ClassVar``.
+
+    :param has_versions: whether a new field needs a new version of the application, as it does in a state machine.
+    :raises TypeError: if not.
+    """
+    kinds = [each.kind for each in forms_in(form) if isinstance(each, Record)]
+    found = [each for kind in kinds for each in unsaved_class_attributes(kind)]
+    if not found:
+        return
+
+    how_to_save = f"make it a field of {found[0].kind.__name__}, as in `{_as_field(found[0])}`"
+    if has_versions:
+        how_to_save += ", which needs a new version of the application"
+    raise unsaved_error(found, how_to_save)
+
+
+def unsaved_class_attributes(kind: type) -> Iterator[Unsaved]:
+    """Yield each attribute that the instances of a class see, and that breaks the rule."""
+    settled = set(field_names(kind)) if is_class_type(kind) else set()
     for base in kind.__mro__:
-        declared.update(annotations_of(base))
+        for name, hint in annotations_of(base).items():
+            if is_annotated_as(ClassVar, hint, base):
+                settled.add(name)
 
     for base in kind.__mro__:
         for name, value in vars(base).items():
-            if name not in declared and type(value) in _CONTAINERS:
-                yield base, name
-        declared.update(vars(base))  # these hide the attributes of later bases
+            if name in settled or _is_added_by_python_or_record(kind, name):
+                continue
+            if not is_descriptor_or_immutable(value):
+                yield Unsaved(kind, base, name)
+        settled.update(vars(base))  # these hide the attributes of later bases
 
 
-def _is_constant(owner: type, name: str) -> bool:
-    return _as_written(owner, name).isupper()
+def is_descriptor_or_immutable(value: object) -> bool:
+    """Return whether a value may be a class attribute without ``ClassVar``."""
+    return hasattr(type(value), "__get__") or _is_immutable(value)
 
 
-def _as_written(owner: type, name: str) -> str:
-    """Return a name without the prefix that Python gives to one that begins with two underscores."""
-    prefix = f"_{owner.__name__.lstrip('_')}"
-    return name.removeprefix(prefix) if name.startswith(f"{prefix}__") else name
+def _is_immutable(value: object) -> bool:
+    # isinstance would ask for __class__, and so wake a lazy object, such as the settings of a web framework.
+    kind = type(value)
+    if issubclass(kind, _IMMUTABLE):
+        return True
+    if issubclass(kind, tuple | frozenset):
+        assert isinstance(value, Iterable)
+        return all(map(_is_immutable, value))
+    return get_origin(value) is not None  # a class with arguments, such as list[int]
 
 
-def _is_of_library(kind: type, owner: type, name: str, own_packages: Container[str]) -> bool:
-    """Return whether an attribute belongs to Python or to a library, or overrides one that does."""
+def _is_added_by_python_or_record(kind: type, name: str) -> bool:
+    # The language reserves these names. Each release of Python, attrs and pydantic adds some, so no list would last.
     if name.startswith("__") and name.endswith("__"):
         return True
-    if name == "_field_defaults" and issubclass(kind, tuple):
+    if name == "_abc_impl":
         return True
-    if name == "model_config" and is_model(kind):
-        return True
-
-    for base in kind.__mro__:
-        if name in vars(base) and _is_installed(base) and _package_of(base) not in own_packages:
-            return True
-    return _is_generated(owner, name)
+    if name == "_field_defaults":
+        return issubclass(kind, tuple)
+    if name == "model_config":
+        return is_model(kind)
+    return False
 
 
-def _is_generated(owner: type, name: str) -> bool:
-    """Return whether a decorator or a metaclass has added an attribute, as far as the source of its class shows."""
-    try:
-        source = inspect.getsource(owner)
-        # A nested class is indented. Removing that would fail if a string has a line that is indented less.
-        module = ast.parse(f"if True:\n{indent(source, ' ')}")
-    except (OSError, TypeError, SyntaxError):
-        return False
+def unsaved_error(found: list[Unsaved], how_to_save: str) -> TypeError:
+    """Return the error that shows the corrections for the first of some attributes, and names the others.
 
-    definitions = [node for node in ast.walk(module) if isinstance(node, ast.ClassDef)]
-    if not definitions:  # the file has changed since it was imported
-        return False
-    definition = definitions[0]
+    :param how_to_save: the end of a sentence that begins with "To save it,".
+    """
+    first = found[0]
+    sentences = [
+        f"{first.title} is a class attribute that can be changed: all instances share it, and a restart loses what it "
+        "holds",
+        f"To save it, {how_to_save}",
+        "If members are running, read its contents at each of them before you restart any",
+        _how_to_keep_constant(first),
+    ]
 
-    # An attribute that the methods use may hold a part of the state, wherever it was assigned.
-    used = {node.attr for node in ast.walk(definition) if isinstance(node, ast.Attribute)}
-    assigned = set(_assigned_in(definition))
-    return _as_written(owner, name) not in used | assigned
-
-
-def _assigned_in(parent: ast.AST) -> Iterator[str]:
-    """Yield the names that the body of a class assigns to, without those in its methods and nested classes."""
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
-            yield node.id
-        elif not isinstance(node, _OWN_SCOPES):
-            yield from _assigned_in(node)
+    others = dict.fromkeys(each.title for each in found if each.title != first.title)
+    if others:
+        sentences.append(f"The same applies to {', '.join(others)}")
+    return TypeError(". ".join(sentences))
 
 
-def _is_installed(kind: type) -> bool:
-    path = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
-    return not _LIBRARY_DIRECTORIES.isdisjoint(PurePath(path).parts)
+def _as_field(unsaved: Unsaved) -> str:
+    declaration = f"{unsaved.written_name}: TYPE"
+    if issubclass(unsaved.kind, tuple):
+        return declaration
+    if is_model(unsaved.kind):
+        return f"{declaration} = Field(default_factory=...)"
+    if attrs.has(unsaved.kind):
+        return f"{declaration} = attrs.field(factory=...)"
+    return f"{declaration} = field(default_factory=...)"
 
 
-def _package_of(defined: object) -> str:
-    module = getattr(defined, "__module__", None) or ""
-    return module.partition(".")[0]
+def _how_to_keep_constant(unsaved: Unsaved) -> str:
+    caution = "only for a constant: it is never saved"
+    is_named_tuple = issubclass(unsaved.owner, tuple) and "_fields" in vars(unsaved.owner)
+    if is_named_tuple:  # its annotations all declare fields
+        return f"Or move it from the class to the module, but that is {caution}"
+
+    advice = f"Or write `{unsaved.written_name}: ClassVar = ...`, but that is {caution}"
+    return f"{advice}. If a library sets it, write `{unsaved.name}: ClassVar` in {unsaved.kind.__name__}"

@@ -24,7 +24,7 @@ def forms_of_fields(cls: type) -> dict[str, Form]:
     """
     record = form_of(cls, tagged=False, conversions=None)
     assert isinstance(record, Record)
-    check_class_attributes(record, application=(cls,))
+    check_class_attributes(record, has_versions=False)
     return {name: field.form for name, field in record.fields.items()}
 
 
