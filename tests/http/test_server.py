@@ -1077,7 +1077,7 @@ class TcpQuickAckTests(SiteTestCase):
 
 
 class UnbufferedWriteTests(SiteTestCase):
-    """A complete response is written directly to a plain socket, but never ahead of buffered data."""
+    """A complete response reaches a plain socket at once, but never ahead of buffered data."""
 
     direct = True
 
@@ -1103,11 +1103,11 @@ class UnbufferedWriteTests(SiteTestCase):
             received += self.client.recv(1 << 20)
         return received
 
-    def test_complete_response_bypasses_the_transport_buffer(self) -> None:
+    def test_complete_response_arrives_without_a_turn_of_the_reactor(self) -> None:
         self.post(b"Content-Length: 1", body=b"a")
         self.assertTrue(self.client.recv(1000).endswith(b"<a>"))
 
-    def test_complete_response_bypasses_the_buffer_again_once_that_is_sent(self) -> None:
+    def test_complete_response_arrives_at_once_after_a_buffered_one(self) -> None:
         self.direct = False
         self.post(b"Content-Length: 1", body=b"a")
         self.receive_all()

@@ -36,7 +36,6 @@ from twisted.internet.error import ConnectionDone
 from twisted.internet.interfaces import IOpenSSLClientConnectionCreator, IOpenSSLServerConnectionCreator
 from twisted.internet.protocol import DatagramProtocol, Factory, Protocol
 from twisted.internet.selectreactor import SelectReactor
-from twisted.internet.ssl import CertificateOptions
 from twisted.internet.task import Clock
 from twisted.internet.testing import AccumulatingProtocol, MemoryReactorClock, StringTransport
 from twisted.logger import Logger, LogLevel, LogPublisher, globalLogPublisher
@@ -207,40 +206,18 @@ class RequestTests(SynchronousTestCase):
 
 
 class TcpTransportTests(ReactorTestCase):
-    def test_write_some_data_sends_at_once_and_returns_a_count_or_an_exception(self) -> None:
-        """``_http/_server.py`` and ``network/_stream/_writes.py`` bypass the buffer with it."""
-        transport, peer = self.connect()
-        self.assertEqual(transport.writeSomeData(b"a"), 1)
-        self.assertEqual(peer.recv(1), b"a")
-
-        transport.getHandle().shutdown(socket.SHUT_WR)
-        self.assertIsInstance(transport.writeSomeData(b"b"), Exception)
-
-    def test_transport_is_a_writer_of_its_reactor_exactly_while_its_buffer_has_data(self) -> None:
-        """``_http/_server.py`` decides by that whether a direct write would overtake buffered data."""
-        transport, _ = self.connect()
-        transport.SEND_LIMIT = 1
-        transport.write(b"ab")
-        for _turn in range(2):
-            self.assertIn(transport, transport.reactor.getWriters())
-            transport.doWrite()
-        self.assertNotIn(transport, transport.reactor.getWriters())
-
-    def test_producer_paused_can_be_set_and_is_reset_exactly_when_the_buffer_is_empty(self) -> None:
-        """``network/_stream/_writes.py`` decides by that whether a direct write would overtake buffered data."""
+    def test_do_write_resumes_a_producer_only_if_producer_paused_is_set(self) -> None:
+        """``send_now`` in ``_http/_flush.py`` does not call it then."""
         transport, _ = self.connect()
         producer = Mock()
         transport.registerProducer(producer, True)
+        transport.write(b"a")
         self.assertEqual((transport.producer, transport.producerPaused), (producer, False))
+        transport.doWrite()
+        self.assertEqual(producer.method_calls, [])
 
-        transport.SEND_LIMIT = 1
-        transport.producerPaused = True
-        transport.write(b"ab")
-        transport.doWrite()
+        transport.write(b"a" * (transport.bufferSize + 1))
         self.assertTrue(transport.producerPaused)
-        transport.doWrite()
-        self.assertFalse(transport.producerPaused)
-        self.assertEqual(producer.method_calls, [call.resumeProducing()])
 
     def test_send_limit_of_an_open_transport_bounds_each_send(self) -> None:
         """``_http/_server.py`` raises it for watches."""
@@ -251,8 +228,9 @@ class TcpTransportTests(ReactorTestCase):
         self.assertEqual(peer.recv(2), b"a")
 
     def test_do_write_flushes_the_buffer_and_leaves_errors_to_the_reactor(self) -> None:
-        """``send_now`` in ``_http/_pool.py`` calls it, and ignores the result."""
+        """``send_now`` in ``_http/_flush.py`` calls it, and ignores the result."""
         transport, peer = self.connect()
+        self.assertIsInstance(transport, tcp.Connection)
         transport.write(b"a")
         transport.doWrite()
         self.assertEqual(peer.recv(1), b"a")
@@ -264,16 +242,8 @@ class TcpTransportTests(ReactorTestCase):
         self.assertIn(transport, self.reactor.getWriters())
         self.run_until(lambda: self.accepted[0].closed)
 
-    def test_tls_flag_tells_whether_a_tcp_connection_encrypts(self) -> None:
-        """``_http/_server.py``, ``_http/_pool.py`` and ``network/_stream/_writes.py`` write directly if it is false."""
-        transport, _ = self.connect()
-        self.assertIsInstance(transport, tcp.Connection)
-        self.assertFalse(transport.TLS)
-        transport.startTLS(CertificateOptions())
-        self.assertTrue(transport.TLS)
-
     def test_connected_and_disconnecting_follow_the_state(self) -> None:
-        """``_http/_pool.py``, ``tls/_listener.py`` and ``daemon/_process/_listen.py`` read them."""
+        """``_http/_flush.py``, ``_http/_pool.py``, ``tls/_listener.py`` and ``daemon/_process/_listen.py`` use them."""
         transport, _ = self.connect()
         self.assertTrue(transport.connected)
         self.assertFalse(transport.disconnecting)
@@ -283,20 +253,18 @@ class TcpTransportTests(ReactorTestCase):
         self.run_until(lambda: self.accepted[0].closed)
         self.assertFalse(transport.connected)
 
-    def test_methods_of_a_connected_protocol_can_be_replaced(self) -> None:
-        """``_http/_pool.py`` replaces ``dataReceived``; ``network/_http/_upgrade.py``, ``connectionLost`` as well."""
+    def test_data_received_of_a_connected_protocol_can_be_replaced(self) -> None:
+        """``_http/_pool.py`` replaces it until the head of a response is complete."""
         endpoint = TCP4ClientEndpoint(self.reactor, "127.0.0.1", self.listen().getHost().port)
         connecting = endpoint.connect(Factory.forProtocol(Protocol))
         self.run_until(lambda: connecting.called and self.accepted)
         protocol: Any = self.successResultOf(connecting)
         protocol.dataReceived = Mock(return_value=None)
-        protocol.connectionLost = Mock()
 
         self.accepted[0].transport.write(b"a")
         self.accepted[0].transport.loseConnection()
         self.run_until(lambda: not protocol.transport.connected)
         protocol.dataReceived.assert_called_once_with(b"a")
-        protocol.connectionLost.assert_called_once()
 
 
 class PortTests(ReactorTestCase):
@@ -548,13 +516,12 @@ class TlsTests(SynchronousTestCase):
             self.server.dataReceived(bytes([byte]))
         self.assertEqual(self.server.wrappedProtocol.data, b"a")
 
-    def test_write_of_the_base_class_goes_at_once_to_a_replaced_transport(self) -> None:
-        """``network/_stream/_writes.py`` replaces ``transport``; ``_http/_server.py`` and ``_pool.py`` read it."""
+    def test_write_of_the_base_class_goes_at_once_to_the_transport_below(self) -> None:
+        """``network/_stream/_writes.py`` calls it, and flushes ``transport``; ``_http/_pool.py`` flushes it, too."""
         self.shake_hands()
-        former = self.server.transport
-        self.server.transport = Mock(wraps=former, disconnecting=False)
         TLSMemoryBIOProtocol.write(self.server, b"a")
-        self.assertEqual(self.server.transport.method_calls, [call.write(former.value())])
+        self.client.dataReceived(self.server.transport.value())
+        self.assertEqual(self.client.wrappedProtocol.data, b"a")
 
     def test_handle_is_our_connection_and_is_driven_through_five_methods(self) -> None:
         """``tls/_connection.py`` overrides them, and ``tls/_transports.py`` reads the member from the handle."""

@@ -7,7 +7,7 @@ A route either gets the head and the body of a request directly, or passes the r
 - ``_site``: what the connections of a listener share: limits, routes, slots, budgets and counters.
 - ``_policy``, ``_api``, ``_streams``: what routes are written with: policies, options, JSON, and responses in parts.
 - ``_pool``, ``_resolver``, ``_treq``: outgoing connections, the lookup of their names, and a small treq client.
-- ``_congestion``: BBR for single sockets.
+- ``_congestion``, ``_flush``: BBR for single sockets, and sending without a turn of the event loop.
 """
 
 from .._util.exports import lazy_exports

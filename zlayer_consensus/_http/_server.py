@@ -14,7 +14,6 @@ from functools import lru_cache, partial
 from time import time
 from typing import Any, Final
 
-from twisted.internet import tcp
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import (
     IDelayedCall,
@@ -36,6 +35,7 @@ from .._access.admission import WITHOUT_SLOT, RequestKind, TimeBudget
 from ..errors import Overloaded
 from ._channel import Channel
 from ._congestion import use_bbr
+from ._flush import send_now
 from ._headers import BROWSER_HEADERS, Head, HttpRefusal, HttpResponse, Response, header_lines
 from ._parser import MAX_HEAD_BYTES, RequestParser
 from ._site import LimitedSite, Route, SiteLimits
@@ -137,10 +137,6 @@ class Connection(Protocol):
         """The timer that aborts the connection after the client has closed its side."""
         self._unsent_bytes = 0
         """Bytes that were written while the connection was blocked."""
-        self._is_plain = False
-        """Whether the transport is a socket without TLS."""
-        self._has_buffered = False
-        """Whether the transport's buffer may have data, which a direct write would overtake."""
         self._charged_bytes = 0
         """Bytes that are charged to this connection under the site's memory limit."""
         self._discarded_bytes = 0
@@ -166,7 +162,6 @@ class Connection(Protocol):
     def connectionMade(self) -> None:
         """Wait for the first request."""
         self._parser = RequestParser(self.transport, self.transport.getPeer())
-        self._is_plain = isinstance(self.transport, tcp.Connection) and not self.transport.TLS
         if ITCPTransport.providedBy(self.transport):
             self.transport.setTcpNoDelay(True)
             if self.site.bbr:
@@ -416,23 +411,8 @@ class Connection(Protocol):
         is_head_request = self._head is not None and self._head.method == b"HEAD"
         content = b"" if is_head_request else body
         common = _server_lines(int(time()))
-        data = b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content)
-
-        # transport.write would leave the work to the next turn, which costs a small request 10 to 20 % more.
-        if self._is_plain and self._is_flushed():
-            sent = self.transport.writeSomeData(data)
-            if isinstance(sent, int):  # a broken connection returns an exception
-                self.site.sent += sent
-                data = data[sent:]
-        if data:
-            self.write(data)
-
-    def _is_flushed(self) -> bool:
-        """Return whether the socket has taken all that was written."""
-        # A transport is among the reactor's writers as long as its buffer has data, unless it was aborted.
-        if self._has_buffered and self.state not in _ENDING:
-            self._has_buffered = self.transport in self.transport.reactor.getWriters()
-        return not self._has_buffered
+        self.write(b"%b%bContent-Length: %d\r\n%b\r\n%b" % (start, common, len(body), headers, content))
+        send_now(self.transport)  # waiting for the next turn would cost a small request 10 to 20 % more
 
     def _status_line(self, status: int, reason: bytes) -> bytes:
         """Return the status line, plus ``Connection: close`` if this is the connection's last response."""
@@ -458,7 +438,6 @@ class Connection(Protocol):
         """Write a part of a response."""
         if self.state in _ENDING:
             return
-        self._has_buffered = True
         self.site.sent += len(data)
         self.transport.write(data)
         if self.blocked:

@@ -17,7 +17,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.protocols.tls import TLSMemoryBIOFactory
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.network._stream._writes import frame_writer
+from zlayer_consensus.network._stream._writes import write_frame
 from zlayer_consensus.tls import CertificateAuthority
 
 
@@ -39,7 +39,9 @@ class PlainTests(SynchronousTestCase):
         self.transport: Any = protocol.transport
         self.producer = Mock()
         self.transport.registerProducer(self.producer, True)
-        self.write = frame_writer(self.transport)
+
+    def write(self, parts: tuple[bytes, ...]) -> None:
+        write_frame(self.transport, parts)
 
     def wrap(self, protocol: Protocol) -> Any:
         return protocol
@@ -94,6 +96,12 @@ class PlainTests(SynchronousTestCase):
         self.socket.abortConnection()
         self.write((b"b",))
         self.assertEqual(self.arrived(), b"")
+
+    def test_frame_written_while_the_producer_is_paused_does_not_resume_it(self) -> None:
+        self.write((b"a" * 70_000,))
+        self.write((b"b",))
+        self.assertFalse(self.producer.resumeProducing.called)
+        self.assertTrue(self.receive() == b"a" * 70_000 + b"b")
 
     def test_reactor_is_left_to_report_a_broken_connection(self) -> None:
         self.peer.close()

@@ -69,6 +69,7 @@ class ClientUpgrade(Protocol):
         self._request = b"\r\n".join([*lines, b"", b""])
         self._stream = stream
         self._response = b""
+        self._is_upgraded = False
 
     def connectionMade(self) -> None:
         """Send the request."""
@@ -80,6 +81,12 @@ class ClientUpgrade(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         """Read the head of the response. What follows it belongs to the stream."""
+        if self._is_upgraded:
+            self._stream.dataReceived(data)
+        else:
+            self._read_response(data)
+
+    def _read_response(self, data: bytes) -> None:
         self._response += data
         head, separator, rest = self._response.partition(b"\r\n\r\n")
         if not separator and len(head) <= _MAX_HEAD:
@@ -91,19 +98,20 @@ class ClientUpgrade(Protocol):
             self._fail(Exception(f"it responded with {status_line[:50].decode('latin-1')!r}"))
             return
 
-        stream: Any = self._stream
-        # From now on, the transport calls the stream directly.
-        self.dataReceived = stream.dataReceived  # type: ignore[method-assign]
-        self.connectionLost = stream.connectionLost  # type: ignore[method-assign]
-        stream.makeConnection(self.transport)
+        assert self.transport is not None
+        self._is_upgraded = True
+        self._stream.makeConnection(self.transport)
         self.accepted.callback(None)
         if rest:
-            stream.dataReceived(rest)
+            self._stream.dataReceived(rest)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Fail, unless the reason is known already."""
-        assert reason.value is not None
-        self._fail(reason.value)
+        """Notify the stream. Before the upgrade, fail, unless the reason is known already."""
+        if self._is_upgraded:
+            self._stream.connectionLost(reason)
+        else:
+            assert reason.value is not None
+            self._fail(reason.value)
 
     def _fail(self, reason: BaseException) -> None:
         if not self.accepted.called:
