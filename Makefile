@@ -90,7 +90,7 @@ pythons: ## Run the quick and the slow tests with Python 3.13, and some with 3.1
 
 # Those that depend most on our dependencies.
 DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/kv/etcd/test_grpc.py tests/sqlite/test_machine.py
-DEPENDENCY_TESTS += tests/project/test_twisted_assumptions.py
+DEPENDENCY_TESTS += tests/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
 LOWEST := $(VENV)-lowest
 
 # The constraints are the lower bounds in setup.cfg, without those of the extra dev.
@@ -98,7 +98,7 @@ lowest: ## Run the demo and some tests with the lowest versions that setup.cfg a
 	@$(LOWEST)/bin/python -c 'import pip' 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	@sed -n -E '/^dev =/q; s/^    ([A-Za-z0-9_.-]+)(\[.*\])?>=([0-9.]+).*/\1==\3/p' setup.cfg >$(LOWEST)/constraints.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
-	    --constraint $(LOWEST)/constraints.txt --editable '.[grpc,quic,sqlite]' pytest hypothesis pydantic
+	    --constraint $(LOWEST)/constraints.txt --editable '.[cron,grpc,quic,sqlite]' pytest hypothesis pydantic
 	@$(LOWEST)/bin/python examples/demo/demo.py
 	@$(LOWEST)/bin/python -m pytest --quiet --no-header $(DEPENDENCY_TESTS)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections import Counter
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, time, timedelta, timezone
@@ -190,6 +192,44 @@ class ScheduleTests(ClassTestCase):
 def test_invalid_schedule_is_refused(schedule: dict[str, Any], text: str) -> None:
     with pytest.raises(TypeError, match=text):
         ticking(**schedule)
+
+
+@pytest.mark.parametrize("library", ["cronsim", "tzdata"])
+def test_cron_without_its_extra_is_refused_with_the_command_to_install_it(
+    library: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, library, None)
+    with pytest.raises(ImportError, match="extra cron, or run: pip install cronsim tzdata"):
+        zc.command(cron="0 2 * * *")
+
+
+@pytest.mark.slow
+def test_class_with_every_runs_without_the_extra_cron() -> None:
+    program = """
+import sys
+sys.modules.update(cronsim=None, tzdata=None)
+
+from dataclasses import dataclass
+import zlayer_consensus as zc
+from zlayer_consensus.testing import Cluster
+
+@dataclass
+class Ticks(zc.Replicated):
+    count: int = 0
+
+    @zc.command(every=1)
+    def _tick(self) -> None:
+        self.count += 1
+
+    @zc.query
+    def read(self) -> int:
+        return self.count
+
+with Cluster(Ticks) as cluster:
+    cluster.advance(5)
+    assert cluster.query(Ticks.read()) > 0
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=120)
 
 
 def test_schedule_of_a_command_with_parameters_is_refused() -> None:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import math
 from datetime import UTC, datetime, timedelta
+from importlib import import_module
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
-
-from cronsim import CronSim, CronSimError
 
 NEVER_MS: Final = (1 << 62) - 1
 _CRON_FIELDS: Final = 5
@@ -36,10 +35,21 @@ def moment_at(time_ms: int) -> datetime:
         return nearest.replace(tzinfo=UTC)
 
 
+def _require_cron_extra() -> None:
+    """Refuse also if only tzdata is missing: the system's time zones would hide that until the code is deployed."""
+    try:
+        import_module("cronsim")
+        import_module("tzdata")
+    except ImportError as error:
+        remedy = "install this package with its extra cron, or run: pip install cronsim tzdata"
+        raise ImportError(f"a schedule with cron needs two more libraries ({error}); {remedy}") from error
+
+
 class Schedule:
     """The arguments ``every``, ``cron`` and ``timezone`` of a command. Times are milliseconds since 1970.
 
     :raises TypeError: if they are not a schedule.
+    :raises ImportError: if ``cron`` is given, and the extra ``cron`` is not installed.
     """
 
     def __init__(self, every: float | timedelta | None, cron: str | None, timezone: str | None) -> None:
@@ -55,6 +65,10 @@ class Schedule:
             self._every_ms = math.ceil(seconds * 1000)
             self.text = f"every {seconds:g} s"
             return
+
+        _require_cron_extra()
+        from cronsim import CronSimError
+
         try:
             self._zone = ZoneInfo(timezone or "UTC")
         except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
@@ -72,6 +86,9 @@ class Schedule:
         """Return when the run after the one at ``last_ms`` is due."""
         if self._cron is None:
             return last_ms + self._every_ms
+
+        from cronsim import CronSim
+
         # In an hour that is repeated, the library can name a time in its first pass, which is over.
         moments = CronSim(self._cron, datetime.fromtimestamp(last_ms / 1000, self._zone))
         return next((at for each in moments if (at := int(each.timestamp() * 1000)) > last_ms), NEVER_MS)
