@@ -98,16 +98,13 @@ class RestoringTestCase(CliTestCase):
         return self.run_program(*arguments, exit_code=exit_code).output
 
 
-class LastReleaseTests(RestoringTestCase):
-    """Compatibility with data and messages recorded from 0.7.0."""
+class EarlierDataTests(RestoringTestCase):
+    """Data directories and backups that 0.7.0 has written. 0.8.0 opens them, and may have left them as they were."""
 
     release = RELEASES / "0.7.0"
 
     def unpack(self, name: str) -> Path:
         return unpack(self.release / name, self.root)
-
-    def recording(self, path: str) -> Any:
-        return json.loads((self.release / path).read_text())
 
     @pytest.mark.slow
     def test_data_directory_of_the_release_passes_verification_and_serves_its_contents(self) -> None:
@@ -130,6 +127,47 @@ class LastReleaseTests(RestoringTestCase):
             self.restore(name, self.release / name / "state.backup")
             with served(case.application, self.root / "new" / name / "node-1") as address:
                 self.assertEqual(_contents(name, address), case.contents, name)
+
+    @pytest.mark.slow
+    def test_class_keeps_its_timers(self) -> None:
+        kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
+        for name, kind in kinds.items():
+            self.restore(name, self.release / name / "state.backup")
+            with served(CASES[name].application, self.root / "new" / name / "node-1") as address:
+                with blocking.ApplicationClient(kind, [address], discover=False, timeout=_TIMEOUT) as client:
+                    self.assertEqual(client.propose(kind.add("nut")), 6)  # which replaces the timer of this item
+                with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
+                    status = admin.status()
+            self.assertEqual((status.pending_timers, status.cluster_version), (3, 1))
+
+    def test_backup_of_a_class_is_not_restored_without_the_class(self) -> None:
+        backup = self.release / "class" / "state.backup"
+        found = self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
+        self.assertIn("ran the application Shelves; name it with --application", found.stderr)
+
+    def test_log_tool_shows_the_calls_of_a_class_with_their_results(self) -> None:
+        found = self.run_log("dump", self.unpack("class"), "--payload", "decoded")
+        self.assertIn("add(count=3, item='nut') -> 5", found.stdout)
+
+    @pytest.mark.slow
+    def test_class_keeps_its_migration_its_index_and_its_tasks(self) -> None:
+        with served(Application(LaterShelves), self.unpack("deploy")) as address:
+            with blocking.ApplicationClient(LaterShelves, [address], discover=False, timeout=_TIMEOUT) as client:
+                self.assertEqual(client.query(LaterShelves.counts()), {"nut": 4})
+                self.assertEqual(client.query(LaterShelves.ordered("nut")), [3, 5])
+            with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
+                tasks = admin.status().tasks["_send"]
+        self.assertEqual(tasks.waiting + tasks.running, 2)
+        self.flushLoggedErrors()
+
+
+class LastReleaseTests(EarlierDataTests):
+    """The same with the data of 0.8.0, and also the messages of its members and clients."""
+
+    release = RELEASES / "0.8.0"
+
+    def recording(self, path: str) -> Any:
+        return json.loads((self.release / path).read_text())
 
     @pytest.mark.slow
     def test_client_batches_recorded_from_the_release_get_the_recorded_results(self) -> None:
@@ -193,38 +231,6 @@ class LastReleaseTests(RestoringTestCase):
                 expected, found = _expectations(request, recorded), _expectations(request, response)
                 wrong = expected - found | {each for each in found - expected if ".attributes." in each}
                 self.assertEqual((status, wrong), (call["status"], set()), call["name"])
-
-    @pytest.mark.slow
-    def test_class_keeps_its_timers(self) -> None:
-        kinds: dict[str, Any] = {"class": Shelves, "database": Warehouse}
-        for name, kind in kinds.items():
-            self.restore(name, self.release / name / "state.backup")
-            with served(CASES[name].application, self.root / "new" / name / "node-1") as address:
-                with blocking.ApplicationClient(kind, [address], discover=False, timeout=_TIMEOUT) as client:
-                    self.assertEqual(client.propose(kind.add("nut")), 6)  # which replaces the timer of this item
-                with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
-                    status = admin.status()
-            self.assertEqual((status.pending_timers, status.cluster_version), (3, 1))
-
-    def test_backup_of_a_class_is_not_restored_without_the_class(self) -> None:
-        backup = self.release / "class" / "state.backup"
-        found = self.run_program("restore", backup, "--out", self.root, "--member", _MEMBER, "--yes", exit_code=2)
-        self.assertIn("ran the application Shelves; name it with --application", found.stderr)
-
-    def test_log_tool_shows_the_calls_of_a_class_with_their_results(self) -> None:
-        found = self.run_log("dump", self.unpack("class"), "--payload", "decoded")
-        self.assertIn("add(count=3, item='nut') -> 5", found.stdout)
-
-    @pytest.mark.slow
-    def test_class_keeps_its_migration_its_index_and_its_tasks(self) -> None:
-        with served(Application(LaterShelves), self.unpack("deploy")) as address:
-            with blocking.ApplicationClient(LaterShelves, [address], discover=False, timeout=_TIMEOUT) as client:
-                self.assertEqual(client.query(LaterShelves.counts()), {"nut": 4})
-                self.assertEqual(client.query(LaterShelves.ordered("nut")), [3, 5])
-            with blocking.KeyValueClient([address], discover=False, timeout=_TIMEOUT) as admin:
-                tasks = admin.status().tasks["_send"]
-        self.assertEqual(tasks.waiting + tasks.running, 2)
-        self.flushLoggedErrors()
 
 
 class TakenOverDataTests(RestoringTestCase):

@@ -12,7 +12,7 @@ import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, DeployTestCase, Fields, release
 from tests.kits.simulated_nodes.live_queries import Follower
 from tests.kits.web.connections import ConnectionsTestCase
-from zlayer_consensus.client import ApplicationClient, _calls
+from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.errors import DeadlineExceeded
 from zlayer_consensus.testing._sites import client_site
@@ -177,8 +177,3 @@ class DeployTests(DeployTestCase, ConnectionsTestCase):
         self.balance(cycle([1, 3, 2]))
         self.cluster.run(12)
         self.assertEqual(follower.results, [10, 11, 12, 24])
-
-    def test_client_of_version_0_5_is_sent_to_the_leader(self) -> None:
-        self.patch(_calls, "RELEASE_HEADER", "X-Other")
-        self.deploy(2, Doubled)
-        self.assertEqual(self.watch(self.client(3, 1, 2)).results, [20])

@@ -24,10 +24,6 @@ RELEASE_HEADER: Final = "X-ZLayer-Release"
 """Which releases may serve a call for live queries: ``leading`` or ``any``."""
 OTHER_RELEASE: Final = "other_release"
 """The reason with which a member refuses a call for the leading release, if it would serve one for any."""
-UNSET_OPTION: Final = "unset_fields"
-"""An option that clients of version 0.5 send with calls that name the unset fields of models. It has no effect.
-
-If it were refused, such a client would send its calls again without those names, which changes their meaning."""
 MAX_CALLS: Final = 64
 """The most calls in one request."""
 MAX_RESPONSE_BYTES: Final = 64 << 20

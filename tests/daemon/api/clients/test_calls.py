@@ -42,10 +42,9 @@ class CallsTests(EtcdCase):
     def test_wait_is_refused_by_an_application_that_executes_its_calls_itself(self) -> None:
         self.assertEqual(codes_of(self.batch(call(WATCH, kv.Range(b"a")))), ["invalid_calls"])
 
-    @pytest.mark.slow
-    def test_option_of_an_old_client_is_accepted_so_that_it_does_not_drop_the_unset_fields(self) -> None:
-        wire = self.request("/v1/calls?unset_fields=true", cbor2.dumps([call(COMMAND, kv.Put(b"a"))]), HEADERS)
-        self.assertEqual(codes_of(wire), [""])
+    def test_batch_with_an_option_is_refused(self) -> None:
+        wire = self.request("/v1/calls?stale=true", cbor2.dumps([call(COMMAND, kv.Put(b"a"))]), HEADERS)
+        self.assertEqual((wire.status, wire.json["code"]), (400, "unknown_option"))
 
     def test_invalid_batch_is_refused_as_a_whole(self) -> None:
         put = call(COMMAND, kv.Put(b"a"))

@@ -21,7 +21,6 @@ from ...._encoding.calls import (
     NODE_HEADER,
     PART,
     RESULT,
-    UNSET_OPTION,
     WAIT_HEADER,
     WAIT_SECONDS,
     Call,
@@ -145,7 +144,7 @@ class CallsApi:
         """Serve ``POST /v1/calls``."""
         head = request.head
         if b"?" in head.target:
-            Options(head.target, (UNSET_OPTION,))
+            Options(head.target, ())  # refuses any option
 
         wanted = head.header(b"x-zlayer-application") or b""
         handler = self._handlers.get(wanted)

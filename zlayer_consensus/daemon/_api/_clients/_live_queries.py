@@ -155,11 +155,8 @@ class LiveQueryCalls:
                 self._drop(own)
 
     def _check_release(self, wanted: bytes | None) -> bool:
-        """Refuse a call that this member's release may not serve; return whether it needs the leading one.
-
-        A client that names no release cannot accept another one, so it is sent to the leader.
-        """
-        self._node.serving.check_live_queries(needs_leading=wanted is None)
+        """Refuse a call that this member's release may not serve; return whether it needs the leading one."""
+        self._node.serving.check_live_queries(needs_leading=False)
         if wanted == b"any":
             return False
         try:
