@@ -92,8 +92,43 @@ def test_listed_members_exist_and_are_provisional() -> None:
             assert is_provisional(kind, member), member
 
 
-def test_stable_callables_describe_each_argument() -> None:
-    found = stable_callables().items()
+def test_applications_and_programs_without_twisted_have_no_stable_name() -> None:
+    packages = tuple(f"{zc.__name__}.{each}" for each in ("kv", "replicated", "sqlite", "aio", "blocking"))
+    for module, names in public_names().items():
+        for name, value in names.items():
+            origin = str(getattr(value, "__module__", ""))
+            if module in packages or origin.startswith(packages):
+                assert is_provisional(value), f"{module}.{name}"
+
+
+@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/toolkit.rst"])
+def test_first_examples_use_only_stable_names(page: str) -> None:
+    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
+    used = set(re.findall(r"\bzc\.(\w+)", text))
+    assert "ConsensusNode" in used
+    assert [name for name in sorted(used) if is_provisional(getattr(zc, name))] == []
+
+
+def test_errors_that_stable_callables_raise_are_stable() -> None:
+    errors = public_names()["zlayer_consensus.errors"]
+    provisional = []
+    for label, each in stable_callables().items():
+        raised = " ".join(re.findall(r":raises ([^:]*):", each.text))
+        for name in re.findall(r"\w+", raised):
+            if name in errors and is_provisional(errors[name]):
+                provisional.append(f"{label}: {name}")
+    assert provisional == []
+
+
+def test_stable_callables_and_those_of_clients_and_applications_describe_each_argument() -> None:
+    callables = dict(stable_callables())
+    for package in ("aio", "blocking", "client", "kv", "replicated", "sqlite", "status", "tls"):
+        for name, value in public_names()[f"{zc.__name__}.{package}"].items():
+            callables.update(callables_of(f"{package}.{name}", value))
+    for name in ("Calls", "MemberCalls", "Leadership", "Replicated", "command", "query", "run", "run_from_environment"):
+        callables.update(callables_of(name, getattr(zc, name)))
+
+    found = callables.items()
     assert [
         f"{label}({name})" for label, each in found for name in each.parameters if not said_about(name, each.text)
     ] == []
