@@ -28,7 +28,7 @@ def main(node):
     print("main runs")
     raise LookupError("no such machine")
 
-application = zc.Application(zc.FunctionStateMachine({}, print).fresh, main=main)
+application = zc.Application(zc.FunctionStateMachine({}, lambda state, command: None).fresh, main=main)
 """
 
 

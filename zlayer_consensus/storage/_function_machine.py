@@ -48,6 +48,7 @@ class FunctionStateMachine:
         instance of an attrs class or a dataclass, or plain (see :func:`~zlayer_consensus.declare_raft_types`).
     :param apply: ``apply(state, command)`` or ``apply(state, command, context)`` with an
         :class:`~zlayer_consensus.storage.ApplyContext`; changes ``state`` in place and returns the command's result.
+        A function that could take both is refused.
         It must be deterministic: the same state and command must have the same effect on every replica.
     :param state_type: the state's type for conversion, for example ``dict[str, Job]``.
     :param next_timer: ``next_timer(state)`` returns the cluster time of the earliest timer in ms, or None. With it, the
@@ -245,11 +246,31 @@ def _takes_context(apply: Any) -> bool:
     except ValueError:  # some builtins have no signature
         return False
 
-    if _accepts(signature, "state", "command", "context"):
-        return True
-    if _accepts(signature, "state", "command"):
-        return False
-    raise TypeError(f"apply{signature} must take (state, command) or (state, command, context)")
+    takes_two = _accepts(signature, "state", "command")
+    takes_three = _accepts(signature, "state", "command", "context")
+    rule = f"apply{signature} must take (state, command) or (state, command, context)"
+    if takes_two and takes_three:
+        raise TypeError(f"{rule}, but it could take both. {_how_to_take_one(signature)}")
+    if not (takes_two or takes_three):
+        raise TypeError(rule)
+    return takes_three
+
+
+def _how_to_take_one(signature: inspect.Signature) -> str:
+    """Return the corrections for an ``apply`` whose third argument is optional."""
+    positional = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    names = [name for name, each in signature.parameters.items() if each.kind in positional]
+    if len(names) < 3:  # it has *args
+        return (
+            "0.8.0 passed the context as the third argument. To keep that, take exactly (state, command, context), and "
+            "pass all three on; in a decorator, functools.wraps does it if the inner function takes these. Leaving the "
+            "context out can change what apply does, and then needs a new version of the application"
+        )
+    return (
+        f"0.8.0 passed the context as {names[2]}. To keep that, remove the default of {names[2]}. Putting * before "
+        f"{names[2]} gives it its default instead: that changes what apply does, and needs a new version of the "
+        "application"
+    )
 
 
 def _accepts(signature: inspect.Signature, *arguments: object) -> bool:

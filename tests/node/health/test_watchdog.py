@@ -43,7 +43,7 @@ async def suspend(node, reactor):
 
 async def main(reactor):
     members = [zc.InitialMember(1, f"127.0.0.1:{sys.argv[2]}")]
-    application = zc.Application(lambda: zc.FunctionStateMachine([], lambda *_: call_service() or time.sleep(0.5)))
+    application = zc.Application(lambda: zc.FunctionStateMachine([], lambda _, __: call_service() or time.sleep(0.5)))
     service = zc.node_service(1, members, "data", application, reactor=reactor)
     service.startService()
     await service.node.wait.ready()
