@@ -12,7 +12,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from annotated_types import Interval, Timezone
+from annotated_types import Gt, Interval, Timezone, Unit
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
 from pydantic.json_schema import Examples, SkipJsonSchema
 
@@ -127,6 +127,33 @@ def test_constraint_that_a_subclass_gives_to_a_type_variable_holds_for_queries_a
         Amounts.has(0)
     with Cluster(Amounts, 1) as cluster, pytest.raises(zc.CallFailed, match="greater than 0"):
         cluster.propose(Amounts.send(0))
+
+
+@pytest.mark.parametrize("name", ["Unit", "Tag", "Doc", "Examples", "Timezone"])
+def test_constraint_holds_whatever_its_class_is_called(name: str) -> None:
+    positive: Any = Annotated[int, type(name, (Gt,), {})(0)]
+    order = make_dataclass("Order", [("count", positive)])
+    for kind, valid, invalid in ((positive, 1, 0), (list[positive], [1], [0]), (order, order(1), order(0))):
+        app = taking(kind)
+        app.put(valid)
+        with pytest.raises(ConversionError, match="greater than 0"):
+            app.put(invalid)
+    with pytest.raises(ConversionError, match="greater than 0"):
+        from_json(taking(positive), 0)
+
+
+@pytest.mark.parametrize(
+    "note",
+    [Unit("m"), pydantic.Tag("a"), pydantic.PlainSerializer(str), pydantic.WithJsonSchema({}), Examples([1])],
+    ids=lambda note: type(note).__name__,
+)
+def test_description_of_a_library_is_no_constraint(note: object) -> None:
+    assert taking(Annotated[int, note]).put("5").arguments == {"value": "5"}
+
+
+def test_subclass_of_timezone_is_refused_like_its_base() -> None:
+    with pytest.raises(TypeError, match="pydantic ignores Timezone"):
+        zc.Application(taking(Annotated[datetime, type("Zone", (Timezone,), {})(UTC)]))
 
 
 def test_note_that_is_no_constraint_converts_nothing() -> None:

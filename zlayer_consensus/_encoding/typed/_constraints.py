@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
@@ -15,10 +16,13 @@ from ..models import is_field_info, type_of_values, validator_of
 from ..plain import MAX_DEPTH, Problem, real, shown
 from ._declared import defaults_of, is_class_type, types_of_arguments, unalias
 
-_NOT_CONSTRAINTS: Final = (
-    *("Doc", "DocInfo", "Unit", "Discriminator", "Tag"),
-    *("PlainSerializer", "WrapSerializer", "SerializeAsAny", "WithJsonSchema", "SkipJsonSchema", "Examples"),
-)
+_NOT_CONSTRAINTS: Final = {
+    "annotated_types": ("DocInfo", "Unit"),
+    "pydantic.types": ("Discriminator", "Tag"),
+    "pydantic.functional_serializers": ("PlainSerializer", "WrapSerializer", "SerializeAsAny"),
+    "pydantic.json_schema": ("WithJsonSchema", "SkipJsonSchema", "Examples"),
+}
+"""By module, the classes that only describe a value. A subclass of one may add a check, so it is a constraint."""
 _LIMITS_OF_MSGSPEC: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 _Enforce: TypeAlias = Callable[[Any], Any]
@@ -56,7 +60,8 @@ def _outer_constraint(kind: Any) -> _Enforce | None:
     is_for_msgspec = [isinstance(each, msgspec.Meta) for each in found]
     if any(is_for_msgspec):
         msgspec.inspect.type_info(for_msgspec)  # refuses a constraint that does not suit its type
-    if any(type(each).__name__ == "Timezone" for each in found):
+    timezone = _loaded_class("annotated_types", "Timezone")
+    if any(timezone in type(each).__mro__ for each in found):
         raise TypeError("pydantic ignores Timezone; use AwareDatetime or NaiveDatetime")
     validate = None if all(is_for_msgspec) else validator_of(partial(_reduced, kind, []))
 
@@ -157,4 +162,10 @@ def _is_constraint(note: object) -> bool:
         return any(getattr(note, name) is not None for name in _LIMITS_OF_MSGSPEC)
     libraries = {base.__module__.partition(".")[0] for base in type(note).__mro__}
     is_known = bool(libraries & {"pydantic", "annotated_types"}) or hasattr(note, "__get_pydantic_core_schema__")
-    return is_known and type(note).__name__ not in _NOT_CONSTRAINTS
+    describing = [_loaded_class(module, name) for module, names in _NOT_CONSTRAINTS.items() for name in names]
+    return is_known and type(note) not in describing
+
+
+def _loaded_class(module: str, name: str) -> object:
+    """Return a class of an optional library, or None if the application has not imported its module."""
+    return getattr(sys.modules.get(module), name, None)
