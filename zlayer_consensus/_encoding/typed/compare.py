@@ -11,7 +11,7 @@ from typing import Any
 from ..models import is_model, unsaved_attributes
 from ..plain import MAPPINGS, SCALARS, FieldProxy, Problem, kind_of, real, shown
 from ..times import TIMES, standard_time
-from ._declared import field_names, is_class_type
+from ._declared import field_names, fields_without_init, is_class_type
 from ._forms import slot_names, type_name
 
 _EXACT = frozenset((type(None), bool, int, str, bytes))
@@ -56,7 +56,7 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
             try:
                 yield from _compare(item, other, active, exact)
             except Problem as problem:
-                raise problem.inside(f".{step}" if _fields(kind) is not None else f"[{shown(step)}]") from None
+                raise _in_part(problem, kind, step) from None
         yield from _compare_other_attributes(before, after, active, exact)
         active.remove(id(before))
     elif kind not in (set, frozenset):
@@ -66,6 +66,20 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
             is_same = before == after
         if not is_same:
             raise Problem(f"{shown(before)} would come back as {shown(after)}")
+
+
+def _in_part(problem: Problem, kind: type, step: Any) -> Problem:
+    """Return the problem of a container or an instance, given that of its item or field."""
+    if _fields(kind) is None:
+        return problem.inside(f"[{shown(step)}]")
+
+    if step in fields_without_init(kind):
+        problem = Problem(
+            f"it has init=False, so it is not saved, and the constructor does not restore it ({problem.at(step)}); "
+            "derive it from the other fields, as in __post_init__, or remove init=False, which in a state machine "
+            "needs a new version"
+        )
+    return problem.inside(f".{step}")
 
 
 def _compare_keys(before: Any, after: Any, exact: bool) -> Iterator[None]:

@@ -1,0 +1,55 @@
+"""A field with ``init=False`` is never saved. It may be derived from the others."""
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import attrs
+import pytest
+
+from zlayer_consensus import ConversionError, FunctionStateMachine
+
+
+@dataclass
+class Queue:
+    jobs: list[str] = field(default_factory=list, init=False)
+
+
+@attrs.define
+class AttrsQueue:
+    jobs: list[str] = attrs.field(factory=list, init=False)
+
+
+@dataclass
+class Indexed:
+    jobs: list[str] = field(default_factory=list)
+    known: set[str] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.known = set(self.jobs)
+
+
+def machine_of(kind: Any) -> FunctionStateMachine:
+    return FunctionStateMachine({"a": kind()}, lambda state, command: None, state_type=dict[str, kind])
+
+
+def snapshot_as_a_node_takes_it(machine: FunctionStateMachine) -> bytes:
+    capture = machine.capture(checks=True)
+    for _ in capture.take():
+        pass
+    return b"".join(machine.snapshot_steps(capture))
+
+
+@pytest.mark.parametrize("kind", [Queue, AttrsQueue])
+@pytest.mark.parametrize("snapshot", [FunctionStateMachine.snapshot, snapshot_as_a_node_takes_it])
+def test_snapshot_names_init_false_as_the_cause_of_a_loss(kind: type, snapshot: Any) -> None:
+    machine = machine_of(kind)
+    machine.state["a"].jobs.append("print")
+    with pytest.raises(ConversionError, match=r"\['a'\]\.jobs: it has init=False, so it is not saved.*new version"):
+        snapshot(machine)
+
+
+def test_derived_field_is_legal_and_is_not_saved() -> None:
+    machine = machine_of(Indexed)
+    machine.state["a"].jobs.append("print")
+    machine.state["a"].known.add("print")
+    assert b"known" not in snapshot_as_a_node_takes_it(machine)
