@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -377,6 +378,31 @@ class ProcessTests(SynchronousTestCase):
 
         self.assertIn("node 1 started", (node.directory / "node.log.1").read_text(encoding="utf-8"))
         self.assertIn("stopping", log.read_text(encoding="utf-8"))
+
+    @pytest.mark.slow
+    def test_sigusr1_only_reopens_the_file_that_logrotate_has_created(self) -> None:
+        logrotate = shutil.which("logrotate")
+        node = self.node()
+        log = node.directory / "node.log"
+        rotated = node.directory / "node.log.1"
+        arguments = ["-n", "--logfile", "node.log", "zconsensus", "--config", "node.toml"]
+        process = ForkedNode(str(node.directory), arguments, str(node.output), str(node.errors))
+        with node.running(process=process):
+            if logrotate is None:
+                log.rename(rotated)
+                log.touch(0o600)
+            else:
+                settings = node.directory / "logrotate.conf"
+                settings.write_text(f'"{log.absolute()}" {{\nrotate 3\ncreate 0600\n}}\n')
+                settings.chmod(0o600)
+                subprocess.run([logrotate, "--force", "--state", f"{settings}.state", settings], check=True)
+            process.send_signal(signal.SIGUSR1)
+            self.assertEqual(node.get("/ready")[0], 200)
+
+        self.assertEqual(sorted(node.directory.glob("node.log*")), [log, rotated])
+        self.assertIn("node 1 started", rotated.read_text(encoding="utf-8"))
+        self.assertIn("has stopped", log.read_text(encoding="utf-8"))
+        self.assertEqual(log.stat().st_mode & 0o777, 0o600)
 
     @pytest.mark.slow
     def test_sigusr1_does_not_end_a_node_that_logs_to_standard_output(self) -> None:

@@ -11,6 +11,7 @@ import math
 import os
 import re
 import signal
+import stat
 import sys
 from collections.abc import Mapping, MutableMapping
 from datetime import UTC, datetime
@@ -108,6 +109,34 @@ def _plain(value: object) -> object:
     return safe_text(safe_str(value))
 
 
+class _SharedLogFile(LogFile):
+    """A log file that a tool such as logrotate may move away, and replace with an empty one."""
+
+    def __init__(self, name: str, directory: str) -> None:
+        super().__init__(name, directory)
+        self._opened = os.stat(self.path)
+
+    def rotate(self) -> None:
+        """Rotate the file. If somebody else has done that, only open the new one."""
+        try:
+            found = os.stat(self.path)
+        except OSError:
+            found = None
+
+        if found is None:
+            if not os.access(self.directory, os.W_OK):
+                return
+            self.reopen()
+        elif not os.path.samestat(found, self._opened):
+            if not os.access(self.path, os.R_OK | os.W_OK):  # the old file is better than none
+                return
+            self.defaultMode = stat.S_IMODE(found.st_mode)  # or the new file would get the mode of the old one
+            self.reopen()
+        elif stat.S_ISREG(found.st_mode):  # a device, such as /dev/null, must not be renamed
+            super().rotate()
+        self._opened = os.stat(self.path)
+
+
 def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: Any) -> ILogObserver | None:
     """Return the observer for twistd's options, or None if the options choose another.
 
@@ -122,7 +151,7 @@ def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: A
     if name == "-":
         # twistd reports this error itself.
         return None
-    return _observer(config, reactor, LogFile.fromFullPath(name or "twistd.log"))
+    return _observer(config, reactor, _SharedLogFile.fromFullPath(name or "twistd.log"))
 
 
 def set_up_twist(twist: MutableMapping[str, Any], config: LogConfig, reactor: Any) -> dict[str, Any]:
@@ -152,15 +181,9 @@ def _observer(config: LogConfig, reactor: Any, file: Any) -> ILogObserver:
 def _rotate_on_signal(reactor: Any, writer: BackgroundWriter, file: LogFile) -> None:
     """Rotate the log file on SIGUSR1, as twistd does with its own observer, unless the application uses that signal."""
 
-    def rotate() -> None:
-        if os.path.isfile(file.path):  # a device, such as /dev/null, must not be renamed
-            file.rotate()
-        elif not os.path.exists(file.path) and os.access(file.directory, os.W_OK):  # logrotate has moved it
-            file.reopen()
-
     def on_signal(_number: int, _frame: object) -> None:
         # The signal may have interrupted code that holds the writer's lock.
-        reactor.callFromThread(writer.call_between_lines, rotate)
+        reactor.callFromThread(writer.call_between_lines, file.rotate)
 
     if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, ignore_signal):
         signal.signal(signal.SIGUSR1, on_signal)
