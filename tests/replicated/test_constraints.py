@@ -12,7 +12,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from annotated_types import Gt, Interval, Timezone, Unit
+from annotated_types import Ge, Gt, Interval, Le, Lt, MaxLen, MinLen, MultipleOf, Timezone, Unit
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
 from pydantic.json_schema import Examples, SkipJsonSchema
 
@@ -129,7 +129,7 @@ def test_constraint_that_a_subclass_gives_to_a_type_variable_holds_for_queries_a
         cluster.propose(Amounts.send(0))
 
 
-@pytest.mark.parametrize("name", ["Unit", "Tag", "Doc", "Examples", "Timezone"])
+@pytest.mark.parametrize("name", ["Positive", "Unit", "Tag", "Doc", "Examples", "Timezone"])
 def test_constraint_holds_whatever_its_class_is_called(name: str) -> None:
     positive: Any = Annotated[int, type(name, (Gt,), {})(0)]
     order = make_dataclass("Order", [("count", positive)])
@@ -140,6 +140,17 @@ def test_constraint_holds_whatever_its_class_is_called(name: str) -> None:
             app.put(invalid)
     with pytest.raises(ConversionError, match="greater than 0"):
         from_json(taking(positive), 0)
+
+
+@pytest.mark.parametrize(
+    ("base", "good", "bad"),
+    [(Ge, 2, 1), (Lt, 1, 2), (Le, 2, 3), (MultipleOf, 4, 3), (MinLen, "ab", "a"), (MaxLen, "ab", "abc")],
+)
+def test_subclass_of_each_limit_is_enforced(base: type, good: object, bad: object) -> None:
+    app = taking(Annotated[type(good), type("Two", (base,), {})(2)])
+    app.put(good)
+    with pytest.raises(ConversionError, match="the argument value"):
+        app.put(bad)
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,16 @@ _NOT_CONSTRAINTS: Final = {
     "pydantic.json_schema": ("WithJsonSchema", "SkipJsonSchema", "Examples"),
 }
 """By module, the classes that only describe a value. A subclass of one may add a check, so it is a constraint."""
+_LIMITS_OF_ANNOTATED_TYPES: Final = {
+    "Gt": "gt",
+    "Ge": "ge",
+    "Lt": "lt",
+    "Le": "le",
+    "MultipleOf": "multiple_of",
+    "MinLen": "min_length",
+    "MaxLen": "max_length",
+}
+"""The classes whose subclasses pydantic ignores, each with the attribute that has its limit."""
 _LIMITS_OF_MSGSPEC: Final = ("gt", "ge", "lt", "le", "multiple_of", "pattern", "min_length", "max_length", "tz")
 
 _Enforce: TypeAlias = Callable[[Any], Any]
@@ -138,7 +148,7 @@ def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) 
         notes: list[object] = []
         for note in arguments[1:]:
             notes += note.metadata if is_field_info(note) else [note]
-        constraints = list(filter(_is_constraint, notes))
+        constraints = [_as_pydantic_knows_it(note) for note in notes if _is_constraint(note)]
         found += constraints
         inner = _reduced(arguments[0], found, instance_of)
         return Annotated[inner, *constraints] if constraints else inner
@@ -166,6 +176,17 @@ def _is_constraint(note: object) -> bool:
     return is_known and type(note) not in describing
 
 
-def _loaded_class(module: str, name: str) -> object:
+def _as_pydantic_knows_it(constraint: object) -> object:
+    """Return a ``Gt`` for an instance of a subclass of ``Gt``, and so on, unless it tells pydantic what to do."""
+    if hasattr(constraint, "__get_pydantic_core_schema__"):
+        return constraint
+    for name, limit in _LIMITS_OF_ANNOTATED_TYPES.items():
+        base = _loaded_class("annotated_types", name)
+        if base in type(constraint).__mro__:
+            return base(getattr(constraint, limit))
+    return constraint
+
+
+def _loaded_class(module: str, name: str) -> Any:
     """Return a class of an optional library, or None if the application has not imported its module."""
     return getattr(sys.modules.get(module), name, None)
