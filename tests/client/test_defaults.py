@@ -6,16 +6,15 @@ import asyncio
 from collections import Counter, deque
 from dataclasses import field, make_dataclass
 from datetime import date
-from decimal import Decimal
 from types import SimpleNamespace
 from typing import Any
 
+import cbor2
 import pytest
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
-from zlayer_consensus._encoding.results import result_for_client
-from zlayer_consensus.errors import OutcomeUnknown, ProposalTooLarge
+from zlayer_consensus.errors import ProposalTooLarge
 from zlayer_consensus.testing import Cluster
 
 COMMAND: Any = zc.Command
@@ -76,7 +75,7 @@ def test_defaults_of_the_sender_arrive_in_both_directions() -> None:
 
 
 @pytest.mark.slow
-def test_clients_for_twisted_and_asyncio_send_defaults_and_leave_out_unknown_ones() -> None:
+def test_clients_for_twisted_and_asyncio_send_defaults_and_mark_them() -> None:
     async def with_asyncio() -> Any:
         async with cluster.aio_client(NEW_USD.application) as client:
             return await client.propose(NEW_USD.Pay()), await client.wait_until(NEW_USD.Echo())
@@ -99,7 +98,7 @@ def test_result_with_the_commands_own_type_has_its_defaults() -> None:
 
 
 @pytest.mark.slow
-def test_log_and_session_keep_the_encoding_without_defaults() -> None:
+def test_log_lacks_the_defaults_and_the_reply_in_a_session_has_them() -> None:
     with start(EUR) as cluster, cluster.client(USD.application) as client:
         client.propose(USD.Pay("EUR"))
         node: Any = cluster.node()
@@ -110,11 +109,11 @@ def test_log_and_session_keep_the_encoding_without_defaults() -> None:
         reply = sessions.look_up(number, 1, session.last_ms, payload)
         assert payload == b"\xa1\x63Pay\xa0"
         assert reply[1:] == EUR.types.encode_response(EUR.Receipt(1, "EUR"))
-        assert b"currency" not in reply
+        assert b"currency" in reply
 
 
 @pytest.mark.slow
-def test_only_the_fields_that_the_member_lacks_are_left_out() -> None:
+def test_member_ignores_only_the_fields_that_it_lacks_and_that_have_their_default() -> None:
     """The member lacks ``Pay.note``, but has ``Price.note``, with another default."""
     prices = [NEW_USD.Price(5)]
     with start(EUR) as cluster, cluster.client(NEW_USD.application) as client:
@@ -126,27 +125,71 @@ def test_only_the_fields_that_the_member_lacks_are_left_out() -> None:
         assert client.query(NEW_USD.Echo()).number == 1
 
 
-@pytest.mark.slow
-def test_calls_without_an_unknown_field_share_the_timeout_of_the_first() -> None:
-    with start(EUR, size=1) as cluster, cluster.client(NEW_EUR.application) as client:
-        results = client.watch(NEW_EUR.Echo(), timeout=2)
-        next(results)
+@pytest.mark.parametrize("text", ["an order has no more than five", "an order has at most 5 items"])
+def test_wording_of_a_constructors_error_does_not_change_the_call(text: str) -> None:
+    def check(order: Any) -> None:
+        if order.count > 5:
+            raise ValueError(text)
 
-        # Each of the two refusals takes 0.75 s.
-        codec = EUR.types.client_query_codec
-        decode = codec.decode
+    def shop(default: int, **namespace: Any) -> Any:
+        order = make_dataclass("Order", [("count", int, default)], namespace=namespace)
+        types = zc.declare_raft_types(order, client_commands=order)
+        return SimpleNamespace(Order=order, application=function_application([], list.append, types=types))
 
-        def decode_slowly(data: bytes) -> Any:
-            if b"tip" in data:
-                clock.rightNow += 0.75
-            return decode(data)
+    at_client = shop(10)
+    with start(shop(1, __post_init__=check), size=1) as cluster, cluster.client(at_client.application) as client:
+        with pytest.raises(zc.ConversionError, match=text):
+            client.propose(at_client.Order(10))
+        assert cluster.read_state(len) == 0
 
-        clock: Any = cluster.clock
-        started = clock.seconds()
-        with pytest.MonkeyPatch.context() as patch, pytest.raises(zc.DeadlineExceeded):
-            patch.setattr(codec, "decode", decode_slowly)
-            next(results)
-        assert 1.5 < clock.seconds() - started <= 2.1
+
+@pytest.mark.parametrize("options", [{}, {"retry": False}], ids=["in a session", "without"])
+def test_result_through_a_follower_has_the_default_of_the_member_that_computed_it(options: dict[str, Any]) -> None:
+    """The log records nothing about the result of a ``Command[T]``, so its defaults can differ between members."""
+    pay = declare("Pay", base=COMMAND[EUR.Receipt])
+    other_pay = declare("Pay", base=COMMAND[USD.Receipt])
+
+    def shop(command: Any, receipt: Any) -> Any:
+        return function_application([], lambda *_: receipt(1, "cash", "EUR"), types=zc.declare_raft_types(command))
+
+    with Cluster(shop(pay, EUR.Receipt)) as cluster:
+        follower = cluster.wait_for_leader() % 3 + 1
+        cluster.restart(follower, shop(other_pay, USD.Receipt))
+        cluster.advance(1)
+        node: Any = cluster.node(follower)
+        assert cluster.wait(node.propose(other_pay(), **options)) == USD.Receipt(1, "cash", "EUR")
+
+
+def test_call_of_version_0_8_is_read_with_and_without_its_defaults() -> None:
+    codec = EUR.types.client_command_codec
+    assert codec.decode(cbor2.dumps({"Pay": {}})) == EUR.Pay()
+    assert codec.decode(cbor2.dumps({"Pay": {"currency": "USD", "prices": []}})) == EUR.Pay("USD")
+
+
+def test_only_a_clients_call_can_have_marked_fields() -> None:
+    data = NEW_EUR.types.client_command_codec.encode(NEW_EUR.Pay(tip=1))
+    assert cbor2.loads(data) == {"Pay": {"currency?": "EUR", "note?": "none", "prices?": [], "tip": 1}}
+    with pytest.raises(zc.ConversionError, match=r"unknown field 'currency\?'"):
+        NEW_EUR.types.decode_request(data)
+
+
+def test_value_that_only_equals_the_default_is_not_marked() -> None:
+    scale = declare("Scale", ("factor", float, 1))
+    codec = zc.declare_raft_types(scale, client_commands=scale).client_command_codec
+    assert cbor2.loads(codec.encode(scale(1.0))) == {"Scale": {"factor": 1.0}}
+
+
+def test_json_may_omit_a_field_that_has_a_default() -> None:
+    codec = EUR.types.client_command_codec
+    assert codec.from_json({"Pay": {"prices": [{"amount": 5}]}}) == EUR.Pay("EUR", [EUR.Price(5, "EUR", "EUR")])
+
+
+def test_recorded_shapes_have_a_default_that_is_an_instance_without_its_own_defaults() -> None:
+    holder = declare("Holder", ("price", EUR.Price, EUR.Price(1)))
+    types = zc.declare_raft_types(holder, holder, client_commands=holder)
+    for shape in (types.request_codec.shape, types.response_shape):
+        _, default = shape[1][1]["price"]
+        assert cbor2.loads(default) == {"amount": 1}
 
 
 def lose_the_reply(cluster: Any, own: Any) -> Any:
@@ -176,15 +219,14 @@ def test_repetition_is_recognised_and_its_result_has_the_defaults(own: Any) -> N
 
 
 @pytest.mark.slow
-def test_command_that_may_have_been_applied_is_not_sent_again_without_the_field() -> None:
+def test_call_of_a_newer_client_survives_the_failover_to_a_member_without_its_fields() -> None:
     with start(EUR) as cluster:
         cluster.restart(1, NEW_EUR.application)
         cluster.advance(5)
         if cluster.wait_for_leader() != 1:
             cluster.wait(cluster.node().transfer_leadership(1))
 
-        with pytest.raises(OutcomeUnknown, match="unknown field 'note'"):
-            lose_the_reply(cluster, NEW_EUR)
+        assert lose_the_reply(cluster, NEW_EUR) == NEW_EUR.Receipt(2, "EUR")
         assert cluster.query(EUR.Echo()).number == 2
 
 
@@ -198,20 +240,15 @@ def test_command_that_may_have_been_applied_is_not_sent_again_without_the_field(
     ],
     ids=["values", "values at the node", "bytes"],
 )
-def test_call_that_fits_only_without_its_defaults_is_sent_without(at_node: Any, at_client: Any, count: int) -> None:
+def test_limits_count_the_fields_of_a_call_that_have_their_defaults(at_node: Any, at_client: Any, count: int) -> None:
     prices = [at_client.Price(5)] * count
     with start(at_node) as cluster, cluster.client(at_client.application) as client:
-        assert client.propose(at_client.Pay(prices=prices)).number == 1
-        assert client.query(at_client.Echo(prices=prices)).number == 1
+        with pytest.raises((zc.ConversionError, ProposalTooLarge)):
+            client.propose(at_client.Pay(prices=prices))
+        assert client.query(at_client.Echo()).number == 0
 
-
-def test_default_that_is_too_large_a_number_for_a_client_is_left_out() -> None:
-    default = Decimal("1e999999")
-    spend = declare("Spend", ("limit", Decimal, default))
-    types = zc.declare_raft_types(spend, client_commands=spend)
-    own = SimpleNamespace(application=function_application([], lambda _, command: command.limit == default, types))
-    with start(own, size=1) as cluster, cluster.client() as client:
-        assert client.propose(spend()) is True
+        # An entry of the log does not have those fields.
+        assert cluster.propose(at_node.Pay(prices=[at_node.Price(5)] * count)).number == 1
 
 
 @pytest.mark.slow
@@ -220,15 +257,7 @@ def test_command_that_is_too_large_anyway_is_refused() -> None:
         client.propose(EUR.Pay("E" * 2_000_000))
 
 
-@pytest.mark.slow
-def test_result_that_fits_only_without_its_defaults_is_sent_without() -> None:
-    codec = zc.declare_raft_types(response=LIST[EUR.Price]).response_codec(None)
-    for count in (10_000, 20_000):  # the first has few defaults, but too many items with the others
-        data = codec.encode([EUR.Price(5)] * count)
-        assert result_for_client(codec, data) == data
-
-
-def test_defaults_are_added_inside_every_container() -> None:
+def test_defaults_arrive_inside_every_container() -> None:
     def types_and_value(own: Any) -> tuple[Any, Any]:
         kind = own.Price
         price = kind(1, "EUR", "EUR")
@@ -247,21 +276,9 @@ def test_defaults_are_added_inside_every_container() -> None:
         declared = [(name, annotation) for name, (annotation, _) in fields.items()]
         holder = declare("Holder", *declared, ("nested", kind, kind(1)))
         value = holder(*(each for _, each in fields.values()), price)
-        return zc.declare_raft_types(response=holder), value
+        return zc.declare_raft_types(holder, holder, client_commands=holder), value
 
     at_node, sent = types_and_value(EUR)
     at_client, expected = types_and_value(USD)
-    data = result_for_client(at_node.response_codec(None), at_node.encode_response(sent))
-    assert at_client.decode_response(data) == expected
-
-
-def test_result_of_another_type_is_passed_on_as_it_is() -> None:
-    """A leader with a later release may add a field, and a command's own type may look like ``response``."""
-    later = declare("Receipt", ("number", int), ("paid_in", str), ("fee", int, 0))
-    data = zc.declare_raft_types(response=later).encode_response(later(1, "EUR", fee=2))
-    assert result_for_client(EUR.types.response_codec(None), data) == data
-
-    count = declare("Count", base=COMMAND[list[dict[str, int]]])
-    codec = zc.declare_raft_types(count, LIST[EUR.Price]).response_codec(count())
-    data = codec.encode([{"amount": 1}])
-    assert result_for_client(codec, data) == data
+    assert at_client.decode_response(at_node.encode_response(sent)) == expected
+    assert at_client.client_command_codec.decode(at_node.client_command_codec.encode(sent)) == expected

@@ -4,7 +4,7 @@
 - ``plain``, ``typed``: an application's values, without and with declared types.
 - ``annotations``, ``models``, ``times``: support for annotations, for pydantic, and for times.
 - ``raft_types``, ``shapes``: an application's types, and their descriptions as data.
-- ``results``, ``refusals``: the results and the errors of its commands.
+- ``refusals``: the errors with which it refuses a call.
 - ``calls``, ``method_calls``, ``live_queries``: the messages of clients.
 - ``validation``, ``checked``: the validation of data that programs have written, and of input from people.
 """

@@ -3,34 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
-from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from collections.abc import Awaitable
+from typing import Any, TypeVar, cast
 
-from .._calls.read_sets import LiveResult
 from .._calls.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
 from .._encoding.raft_types import Description, Query, RaftTypes, description_of
-from .._encoding.typed import DefaultField, TypedCodec
 from ..errors import (
-    ConsensusError,
-    ConversionError,
     DeadlineExceeded,
     DomainError,
-    ProposalTooLarge,
     RequestRefused,
     ResultUnavailable,
     for_python,
-    is_too_large,
 )
 from ._calls import Calls, unparsed
 from ._cluster_calls import ClusterCalls
 from ._live_queries import LiveQueries
 
 _T = TypeVar("_T")
-_Send: TypeAlias = Callable[[bytes, float], Awaitable[_T]]
-"""Sends an encoded call, with as many attempts as fit into a number of seconds."""
-_OTHER_LIMITS: Final = ("nested deeper than", "a Decimal can have")
-"""The texts with which a node refuses a value for a limit that does not concern the size of the whole call."""
 
 
 class ApplicationCalls:
@@ -46,9 +35,8 @@ class ApplicationCalls:
         """Have a command applied, at most once."""
         self._types.refuse_nested_proposal()
         seconds = self._cluster.limit(timeout)
-        send = partial(self._calls.propose, parse=unparsed)
-        codec = self._types.client_command_codec
-        response = await self._send(codec, codec.encode(command), send, seconds)
+        data = self._types.client_command_codec.encode(command)
+        response = await self._with_own_errors(self._calls.propose(data, seconds, parse=unparsed))
         try:
             return self._types.response_codec(command).decode(response.body)
         except Exception as error:  # the application's classes may raise anything
@@ -57,9 +45,8 @@ class ApplicationCalls:
     async def query(self, query: Query[_T, Any], stale: bool, timeout: float | None) -> _T:
         """Return the result of a query."""
         seconds = self._cluster.limit(timeout)
-        send = partial(self._calls.query, stale=stale, parse=unparsed)
-        codec = self._types.client_query_codec
-        response = await self._send(codec, codec.encode(query), send, seconds)
+        data = self._types.client_query_codec.encode(query)
+        response = await self._with_own_errors(self._calls.query(data, seconds, stale=stale, parse=unparsed))
         return cast("_T", self._types.result_codec(query, large=True).decode(response.body))
 
     async def wait_until(self, query: Query[_T | None, Any], timeout: float | None) -> _T:
@@ -91,68 +78,19 @@ class ApplicationCalls:
     async def _live_result(
         self, query: Query[Any, Any], data: bytes, known: bytes, timeout: float
     ) -> tuple[bytes, Any]:
-        def send(sent: bytes, seconds: float) -> Awaitable[LiveResult]:
-            return self._live.next_result(sent, known, seconds)
-
-        digest, result = await self._send(self._types.client_query_codec, data, send, timeout)
+        digest, result = await self._with_own_errors(self._live.next_result(data, known, timeout))
         return digest, self._types.result_codec(query, large=True).decode(result)
 
-    async def _send(self, codec: object, data: bytes, send: _Send[_T], timeout: float) -> _T:
-        """Send an encoded call, and raise a refusal as the application's own class."""
+    async def _with_own_errors(self, sending: Awaitable[_T]) -> _T:
+        """Wait for the response to a call, and raise a refusal as the application's own class."""
         try:
-            if isinstance(codec, TypedCodec) and codec.default_fields:
-                return await self._send_with_defaults(codec, data, send, timeout)
-            return await send(data, timeout)
+            return await sending
         except (DomainError, RequestRefused) as error:
             if isinstance(error, DomainError):
                 own = for_python(self._types.own_refusal(error))
             else:
                 own = for_python(error)
             raise own from own.__cause__
-
-    async def _send_with_defaults(self, codec: TypedCodec, data: bytes, send: _Send[_T], timeout: float) -> _T:
-        """Send a call with the fields that have their default, since the member may have other defaults.
-
-        If the member lacks such a field, or the call is too large with them, it is sent again with fewer. That is a new
-        call with a new sequence, so it must be certain that the first has done nothing. The errors that are caught here
-        prove that: if an earlier attempt may have been applied, a refusal becomes ``OutcomeUnknown``.
-        """
-        now = self._live.driver.seconds
-        end = now() + timeout
-        left = timeout
-        # This is not kept for later calls, because the member may be upgraded at any time.
-        skipped: set[DefaultField] = set()
-        sent = codec.with_defaults(data)
-
-        while True:
-            try:
-                return await send(sent, left)
-            except (ConversionError, ProposalTooLarge, RequestRefused) as error:
-                skipped.update(_refused_defaults(codec, sent, error))
-                shorter = codec.with_defaults(data, skipped)
-                if len(shorter) >= len(sent):
-                    raise
-                left = end - now()
-                if left <= 0:
-                    raise DeadlineExceeded("the call", timeout) from error
-                sent = shorter
-
-
-def _refused_defaults(codec: TypedCodec, data: bytes, error: ConsensusError) -> list[DefaultField]:
-    """Return the fields whose defaults may have caused the refusal of a call."""
-    if isinstance(error, ProposalTooLarge):
-        return codec.default_fields
-    if isinstance(error, RequestRefused) and error.reason == "body_too_large":
-        return codec.default_fields
-    if not isinstance(error, ConversionError) or error.what not in ("command", "query", "request"):
-        return []  # it may concern the result
-
-    unknown = codec.find_unknown_default(data, error.problem)
-    if unknown is not None:
-        return [unknown]
-    if is_too_large(error) or any(text in error.problem for text in _OTHER_LIMITS):
-        return codec.default_fields
-    return []
 
 
 def described(application: Any) -> Description:

@@ -6,13 +6,13 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from twisted.internet.defer import maybeDeferred
 
 from .._encoding.raft_types import RaftTypes
 from .._encoding.refusals import parts_of
-from .._encoding.typed import Capture
+from .._encoding.typed import Capture, Codec
 from ..errors import ConversionError, DomainError
 from ..node import CommandApplied, ConsensusNode, TimerFired, running_types
 from ..storage import ApplyContext, FunctionStateMachine, IStateDigest, IStateTimers
@@ -31,14 +31,41 @@ _FROZEN_RULE: Final = (
 )
 
 
+class _Outcome(NamedTuple):
+    """The outcome of a command at one node.
+
+    :param compared: the encoded result, or the reason of a refusal.
+    :param codec: that of the result in this node's release; None for a refusal.
+    """
+
+    node_id: int
+    compared: Any
+    codec: Codec | None
+    shown: str
+
+    def matches(self, other: _Outcome) -> bool:
+        """Return whether both are the same, apart from fields that one release lacks and that have their default."""
+        if self.compared == other.compared:
+            return True
+        return self._reads_as_own(other) and other._reads_as_own(self)
+
+    def _reads_as_own(self, other: _Outcome) -> bool:
+        if self.codec is None or other.codec is None:
+            return False
+        try:
+            return bool(self.codec.encode(self.codec.decode(other.compared)) == self.compared)
+        except ConversionError:
+            return False
+
+
 class ReplicaCheck:
     """Compares the results of all commands, and the states after the first ones and at the end."""
 
     def __init__(self, is_enabled: bool) -> None:
         self.is_enabled = is_enabled
         self.failure = ""
-        self._outcomes: dict[int, tuple[int, object, str]] = {}
-        """By index: the first node that has applied a command, its encoded outcome, and that as text."""
+        self._outcomes: dict[int, _Outcome] = {}
+        """By index: the outcome of a command at the first node that has applied it."""
         self._digests: dict[int, tuple[int, object]] = {}
         self._queries = Counter[object]()
         self._guarded = defaultdict[object, set[int]](set)
@@ -95,17 +122,18 @@ class ReplicaCheck:
                 self.failure = self.failure or f"{what} has changed a frozen instance by force. {_FROZEN_RULE}"
 
     def _compare_outcome(self, node_id: int, change: CommandApplied, types: RaftTypes) -> None:
-        outcome: object
-        if isinstance(error := change.error, DomainError):
-            outcome, _, details = parts_of(error)  # a dataclass may lack the attributes of its base
-            shown = repr((error, outcome, details))
+        error = change.error
+        if isinstance(error, DomainError):
+            reason, _, details = parts_of(error)  # a dataclass may lack the attributes of its base
+            own = _Outcome(node_id, reason, None, repr((error, reason, details)))
         else:
-            outcome = types.response_codec(change.command).encode(change.result)
-            shown = repr(change.result)
-        first_id, first, first_shown = self._outcomes.setdefault(change.index, (node_id, outcome, shown))
-        if outcome != first:
-            first_shown, shown = contrast(first_shown, shown)
-            found = f"{first_shown} at node {first_id}, but {shown} at node {node_id}"
+            codec = types.response_codec(change.command)
+            own = _Outcome(node_id, codec.encode(change.result), codec, repr(change.result))
+
+        first = self._outcomes.setdefault(change.index, own)
+        if not own.matches(first):
+            first_shown, shown = contrast(first.shown, own.shown)
+            found = f"{first_shown} at node {first.node_id}, but {shown} at node {node_id}"
             self.failure = self.failure or f"the result of {change.command!r} is {found}. {_RULE}"
 
     def _compare_state(self, node: ConsensusNode, change: CommandApplied | TimerFired) -> None:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import json
 import pickle
-import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
 from functools import wraps
@@ -122,27 +121,11 @@ def test_route_for_json_returns_the_result_of_the_command(cluster: Cluster[Any, 
         return cluster.wait(posting.addCallback(treq.json_content))["result"]
 
     assert call("Deploy", name=7) == {"Receipt": {"number": 7, "stage": "live"}}
-    with pytest.warns(DeprecationWarning, match="the result of Count"):
-        assert call("Count", value=["a"]) == ["a"]
 
 
-def test_result_that_fits_only_response_arrives_with_a_warning_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
-    for propose in routes(cluster):
-        with pytest.warns(DeprecationWarning, match="the result of Count does not fit .* expected int, got str"):
-            assert propose(Count("seven")) == "seven"
-
-
-def test_warning_that_is_an_error_does_not_change_what_a_session_keeps(cluster: Cluster[Any, Any, Any]) -> None:
-    node = cluster.node()
-    options: Any = {"session": cluster.wait(node.register_session()), "sequence": 1}
-    with warnings.catch_warnings(action="error"), pytest.raises(ResultUnavailable, match="does not fit"):
-        cluster.wait(node.propose(Count("seven"), **options))
-    with warnings.catch_warnings(action="ignore"):
-        assert cluster.wait(node.propose(Count("seven"), **options)) == "seven"
-
-
-def test_result_that_fits_neither_type_is_unavailable() -> None:
-    with Cluster(application(Count, bool), config=zc.ConsensusConfig(digest_interval=0)) as cluster:
+@pytest.mark.parametrize("response", [Any, bool, int | str])
+def test_result_without_the_type_of_its_command_is_unavailable_on_every_route(response: Any) -> None:
+    with Cluster(application(Count, response)) as cluster:
         for propose in routes(cluster):
             with pytest.raises(ResultUnavailable, match="expected int, got str"):
                 propose(Count("seven"))
@@ -158,11 +141,9 @@ FITTING: list[Any] = [
     (Any, dict[str, set[int]], {"a": {1}}),
     (Receipt | None, Receipt, Receipt(7)),
 ]
-MISFITTING: list[Any] = [(Any, Sequence[int], [1, 2]), (Any, Receipt, {"number": 7}), (int | None, int, None)]
 
 
-@pytest.mark.filterwarnings("ignore:the result of Echo")
-@pytest.mark.parametrize(("response", "result", "value"), FITTING + MISFITTING)
+@pytest.mark.parametrize(("response", "result", "value"), FITTING)
 def test_result_that_fits_response_has_the_same_bytes_with_and_without_its_own_type(
     response: Any, result: Any, value: Any
 ) -> None:
@@ -207,11 +188,25 @@ def test_type_of_the_result_is_found_through_bases_and_aliases(declared: Any, ki
     assert types.response_codec(kind(None)).copy(Receipt(7)) == Receipt(7)
 
 
-def test_type_that_cannot_be_converted_is_ignored_with_a_warning() -> None:
-    kind = echo(object)
-    with pytest.warns(DeprecationWarning, match="the result type of Echo is ignored"):
-        types = zc.declare_raft_types(kind)
-    assert types.response_codec(kind(7)).copy(7) == 7
+def test_result_type_that_cannot_be_converted_is_refused_with_the_correction() -> None:
+    with pytest.raises(TypeError, match=r"the result type of Echo cannot be converted: .* write Any in its place"):
+        zc.declare_raft_types(echo(object))
+    with pytest.raises(TypeError, match="the result type of Derived cannot be converted"):
+        zc.declare_raft_types(client_queries=derived(Get, object))
+
+
+@dataclass(frozen=True)
+class Counts:
+    sold: int = 0
+
+
+def test_result_with_the_tags_of_response_is_not_misread() -> None:
+    """Version 0.8.0 has encoded a result as ``response`` if it could, and sessions still have such replies."""
+    response = list[Counts | Receipt]
+    data = zc.declare_raft_types(response=response).encode_response([Counts(5)])
+    command = echo(list[Counts])
+    with pytest.raises(zc.ConversionError, match="unknown field 'Counts'"):
+        zc.declare_raft_types(command, response).response_codec(command(0)).decode(data)
 
 
 def test_refusal_has_its_class_and_its_fields_on_every_route(cluster: Cluster[Any, Any, Any]) -> None:
@@ -484,13 +479,11 @@ def test_query_with_type_arguments_is_refused_with_the_cure() -> None:
         zc.declare_raft_types(client_queries=Get[Job])
 
 
-def test_type_that_cannot_be_resolved_is_ignored_with_that_reason_where_plain_results_work() -> None:
-    command = echo("Missing")
-    query = derived(Get, "Missing")
-    with pytest.warns(DeprecationWarning, match="name 'Missing' is not defined") as warned:
-        types = zc.declare_raft_types(command, client_queries=query)
-    assert len(warned) == 2
-    assert types.response_codec(command(7)).copy(7) == types.result_codec(query(7)).copy(7) == 7
+def test_command_or_generic_base_whose_type_cannot_be_resolved_is_refused_with_that_reason() -> None:
+    with pytest.raises(TypeError, match="name 'Missing' is not defined"):
+        zc.declare_raft_types(echo("Missing"))
+    with pytest.raises(TypeError, match="name 'Missing' is not defined"):
+        zc.declare_raft_types(client_queries=derived(Get, "Missing"))
 
 
 def test_only_the_type_of_the_result_has_to_be_resolved() -> None:
@@ -498,8 +491,7 @@ def test_only_the_type_of_the_result_has_to_be_resolved() -> None:
     assert zc.declare_raft_types(command).response_codec(command()).copy(Receipt(7)) == Receipt(7)
 
 
-@pytest.mark.filterwarnings("ignore:the result (type )?of Derived")
-@pytest.mark.parametrize(("result", "value"), [(bytes, b"\x01"), (Sequence[int], [1]), (object, 7), (Receipt, None)])
+@pytest.mark.parametrize(("result", "value"), [(bytes, b"\x01"), (list[int], [1]), (Any, 7), (Receipt | None, None)])
 def test_plain_result_of_a_query_with_a_generic_base_keeps_its_bytes(result: Any, value: Any) -> None:
     query = derived(Get, result)
     codec = zc.declare_raft_types(client_queries=query).result_codec(query(0))
@@ -524,7 +516,6 @@ PAUSED: Any = Enum("PAUSED", {"PAUSED": "paused"})
         (Stage, PAUSED, PAUSED.PAUSED),
     ],
 )
-@pytest.mark.filterwarnings("ignore:the result of Echo")  # as an error, the warning alone would fail the call
 def test_result_that_an_old_client_cannot_decode_is_unavailable(old: Any, new: Any, result: Any) -> None:
     def reply(state: dict[str, int], command: object) -> Any:
         state["calls"] = 1

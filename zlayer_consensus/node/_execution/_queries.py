@@ -10,7 +10,6 @@ from twisted.internet.interfaces import IReactorTime
 from ..._calls.read_sets import ReadSet
 from ..._encoding.calls import MAX_RESPONSE_BYTES
 from ..._encoding.raft_types import Query, RaftTypes
-from ..._encoding.results import result_for_client
 from ..._encoding.typed import encode_within
 from ...errors import ConversionError, DeadlineExceeded, is_too_large, too_large
 
@@ -60,8 +59,7 @@ class QueryCall:
         """
         try:
             if self.encoded:
-                data = encode_within(self._codec, result, MAX_RESPONSE_BYTES)
-                return result_for_client(self._codec, data)
+                return encode_within(self._codec, result, MAX_RESPONSE_BYTES)
             return self._codec.copy(result)
         except ConversionError as error:
             if not is_too_large(error):

@@ -19,8 +19,7 @@ from ...._encoding.method_calls import method_in
 from ...._encoding.plain import check_numbers
 from ...._encoding.raft_types import EncodedCommand
 from ...._encoding.refusals import parts_of
-from ...._encoding.results import result_for_client
-from ...._encoding.typed import BytesCodec, Codec
+from ...._encoding.typed import BytesCodec
 from ...._util.functions import check_has_run
 from ...._util.own_context import OwnContext
 from ...._value_sizes import size_of
@@ -92,12 +91,9 @@ class ApplicationCalls:
         serving = self._node.serving
 
         def propose(seconds: float) -> Deferred[Applied[bytes]]:
-            applying = serving.propose_encoded(
+            return serving.propose_encoded(
                 encoded, session=session, sequence=sequence, timeout=seconds, forward=forward, frees_space=frees_space
             )
-            if self._types.is_class:  # its results always have all their fields
-                return applying
-            return applying.addCallback(_with_defaults, self._types.response_codec(encoded.command))
 
         must_own_session = session and client is not ANYBODY
         if must_own_session and not serving.is_known_owner(session, client.name):
@@ -250,10 +246,6 @@ class ApplicationCalls:
             log_failure=failure,
         )
         return RequestRefused("check_failed", message)
-
-
-def _with_defaults(applied: Applied[bytes], codec: Codec) -> Applied[bytes]:
-    return Applied(applied.index, result_for_client(codec, applied.result))
 
 
 def has_many_values(data: bytes) -> bool:

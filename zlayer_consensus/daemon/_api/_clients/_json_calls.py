@@ -15,7 +15,6 @@ from ...._calls.read_sets import LiveResult
 from ...._encoding.calls import MAX_REPLY_BYTES
 from ...._encoding.json import EXACT_NUMBERS
 from ...._encoding.raft_types import RaftTypes, of_other_release
-from ...._encoding.results import ResultCodec
 from ...._encoding.typed import Codec, TypedCodec, has_long_json
 from ...._http import READ_OPTIONS, HttpRequest, HttpResponse, Options, write_options
 from ....errors import ConversionError, RequestRefused, ResultUnavailable
@@ -189,7 +188,7 @@ class JsonCalls:
                 raise ConversionError("result", "JSON", problem)
             return msgspec.json.encode(codec.to_json(result))
 
-        has_constructors = isinstance(codec, TypedCodec | ResultCodec) and codec.has_constructors
+        has_constructors = isinstance(codec, TypedCodec) and codec.has_constructors
         in_thread = has_constructors or len(data) > _FEW_BYTES or has_many_values(data)
         try:
             if in_thread:
