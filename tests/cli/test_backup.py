@@ -304,6 +304,12 @@ class RestoreCommandTests(CliTestCase):
         origin = cbor.loads(_identity_of(self.out / "node-1")["origin"])
         self.assertEqual(["another", [[1, "a:7001", "a:8001", "node-1"]]], origin)
 
+    def test_members_need_no_client_address(self) -> None:
+        self.restore("--member", "1=a:7001", "--member", "2=b:7001,,beta", "--member", "3=c:7001,c:8001")
+        _, members = cbor.loads(_identity_of(self.out / "node-1")["origin"])
+        expected = [[1, "a:7001", "", "node-1"], [2, "b:7001", "", "beta"], [3, "c:7001", "c:8001", "node-3"]]
+        self.assertEqual(expected, members)
+
     def test_invalid_cluster_name_is_refused(self) -> None:
         for name in ("", "a\nb", "\udcff", "\x7f"):
             self.restore("--member", "1=a:7001,a:8001", "--cluster-name", name, exit_code=2)
@@ -318,7 +324,10 @@ class RestoreCommandTests(CliTestCase):
             (),
             ("1",),
             ("0=a:1,a:2",),
-            ("1=a:1",),
+            ("1=",),
+            ("1=,a:2",),
+            ("1=a:1,x",),
+            ("1=a:1", "2=a:1"),
             ("1=a:1,a",),
             ("1=0.0.0.0:1,a:2",),
             ("1=a:1,a:1",),
