@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
 from tests.kits.simulated_nodes.disasters import back_up, restore, restore_survivors
-from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, DiskCluster, log_lines
 from zlayer_consensus import ApplyContext, ConsensusNode, FunctionStateMachine, MemStateMachine, SnapshotRestored
 from zlayer_consensus.errors import ApplyFailed
 from zlayer_consensus.storage import INewCluster
@@ -55,6 +55,17 @@ class NewClusterTests(SynchronousTestCase):
             self.assertEqual(self.state(node), {"a": 1, "starts": [77]})
         restore_survivors(self.cluster, 2, time_ms=55)
         self.assertEqual(self.state(self.cluster.make(2)), {"a": 1, "starts": [77, 55]})
+
+    def test_member_of_the_old_cluster_logs_that_a_restored_node_belongs_to_another_cluster(self) -> None:
+        self.start_cluster(1, 2, 3)
+        restore_survivors(self.cluster, 2, time_ms=77)
+        restored = self.cluster.make(2)
+
+        lines = log_lines(self)
+        self.cluster.make(1)
+        self.cluster.run(5)
+        [line] = [each for each in lines if each.startswith("error Node 2")]
+        self.assertIn(f"is not ours ({restored.cluster_id.hex()})", line)
 
     def test_subscribers_get_snapshot_restored_after_cluster_is_restored(self) -> None:
         """``on_new_cluster`` may change the state without a command, so subscribers have to read it again."""
