@@ -3,7 +3,7 @@
 import sys
 from collections import deque
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache
 from itertools import islice
 
 from twisted.enterprise.adbapi import ConnectionPool
@@ -57,23 +57,25 @@ def insert(cursor, rows):
     cursor.executemany("INSERT INTO sales VALUES (?, ?) ON CONFLICT (number) DO NOTHING", rows)
 
 
-async def deliver(database, node, leadership):
+@cache
+def database():
+    return ConnectionPool("sqlite3", "sales.sqlite", check_same_thread=False)
+
+
+async def deliver(node, leadership):
     while True:
         rows = await node.wait_until(Pending())
-        await database.runInteraction(insert, rows)
+        await database().runInteraction(insert, rows)
         await leadership.propose(Delivered(last_number=rows[-1][0]))
 
 
-def make_application(database):
-    return zc.Application(
-        lambda: zc.FunctionStateMachine(Outbox(), apply, on_new_cluster=skip_numbers),
-        name="sales",
-        types=zc.declare_raft_types(Sell | Delivered, client_commands=Sell),
-        query=query,
-        while_leader=partial(deliver, database),
-    )
-
+application = zc.Application(
+    lambda: zc.FunctionStateMachine(Outbox(), apply, on_new_cluster=skip_numbers),
+    name="sales",
+    types=zc.declare_raft_types(Sell | Delivered, client_commands=Sell),
+    query=query,
+    while_leader=deliver,
+)
 
 if __name__ == "__main__":
-    database = ConnectionPool("sqlite3", "sales.sqlite", check_same_thread=False)
-    zc.run(int(sys.argv[1]), MEMBERS, f"sales{sys.argv[1]}", make_application(database))
+    zc.run(int(sys.argv[1]), MEMBERS, f"sales{sys.argv[1]}", application)

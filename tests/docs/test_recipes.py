@@ -12,6 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
+from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus import TimerFired
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.testing import Cluster
@@ -99,7 +100,8 @@ class OutboxTests(SynchronousTestCase):
         self.outbox = example("outbox")
         self.database = Database()
         self.addCleanup(self.database.connection.close)
-        self.application = self.outbox.make_application(self.database)
+        self.patch(self.outbox, "database", lambda: self.database)
+        self.application = self.outbox.application
 
     def test_sale_is_inserted_once_if_the_leader_crashes_before_it_has_recorded_the_delivery(self) -> None:
         cluster = self.enterContext(Cluster(self.application))
@@ -139,3 +141,16 @@ class OutboxTests(SynchronousTestCase):
         sell("after the restore")
         deliver()
         self.assertEqual(self.database.items(), ["in the backup", "after the backup", "after the restore"])
+
+
+class OutboxToolsTests(LibraryTestCase):
+    def test_check_and_log_replay_use_the_application_without_its_database(self) -> None:
+        outbox = example("outbox")
+        self.start(outbox.application.replace(while_leader=None))
+        self.cluster.result(self.node.propose(outbox.Sell("apple")))
+
+        self.assertIn("sales can use the data", self.run_program("check", "outbox:application", self.backup()).stdout)
+        self.assertIn(
+            "apple", self.run_log("replay", self.data, "--application", "outbox:application", "--state").stdout
+        )
+        self.assertEqual(outbox.database.cache_info().misses, 0)
