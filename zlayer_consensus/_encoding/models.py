@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Final, cast, get_origin
 
@@ -79,17 +79,29 @@ def constructor_of(kind: Any) -> Callable[..., Any]:
     It works like unpickling. ``model_construct`` would call ``model_post_init``, and take a name for another's alias.
     """
     set_state = _base_model().__setstate__
-    defaults = {name: _constant_default(field) for name, field in fields_of_model(kind).items()}
+    names = list(fields_of_model(kind))
 
     def construct(**fields: Any) -> Any:
         made = object.__new__(kind)
-        # If all fields counted as set, an update with exclude_unset would overwrite stored values with defaults.
-        given = {name for name, default in defaults.items() if _differs(fields[name], default)}
-        state = {"__dict__": {name: fields[name] for name in defaults}, "__pydantic_fields_set__": given}
+        given = presumably_set(kind, fields)
+        state = {"__dict__": {name: fields[name] for name in names}, "__pydantic_fields_set__": given}
         set_state(made, state | {"__pydantic_extra__": None, "__pydantic_private__": None})
         return made
 
     return construct
+
+
+def presumably_set(kind: Any, fields: Mapping[str, Any]) -> set[str]:
+    """Return the fields that count as set in a model that has not come with them: all that lack their default.
+
+    If all fields counted as set, an update with ``exclude_unset`` would overwrite stored values with defaults.
+    """
+    return {name for name, default in _constant_defaults(kind).items() if _differs(fields[name], default)}
+
+
+@cache
+def _constant_defaults(kind: Any) -> dict[str, Any]:
+    return {name: _constant_default(field) for name, field in fields_of_model(kind).items()}
 
 
 def _constant_default(field: Any) -> Any:

@@ -128,7 +128,7 @@ class UpgradeTests(UpgradeTestCase):
         self.cluster.run(5.0)
         leader = self.cluster.leader()
         self.assertEqual(leader.metrics().held_back_by, (3,))
-        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (6, 2))
+        self.assertEqual((leader.metrics().toolkit_level, leader.metrics().application_version), (7, 2))
         self.cluster.result(leader.remove_member(3))
         self.cluster.until(lambda: self.versions() == {2})
         self.assertEqual(leader.metrics().held_back_by, ())

@@ -1,0 +1,176 @@
+"""In a call of a state machine, a model of pydantic arrives with the fields set that its caller has set."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, make_dataclass
+from typing import Any
+from uuid import UUID, uuid4
+
+import cbor2
+import pytest
+from pydantic import BaseModel, ConfigDict, Field, create_model
+
+import zlayer_consensus as zc
+from tests.kits.applications.functions import function_application
+from zlayer_consensus.errors import CommandTooNew
+from zlayer_consensus.node._application import _declaration
+from zlayer_consensus.testing import Cluster
+
+
+class Address(BaseModel):
+    model_config = ConfigDict(frozen=True)
+    city: str = ""
+
+
+NOWHERE = Address(city="")
+
+
+class Patch(BaseModel):
+    mail: str | None = None
+    admin: bool = False
+    tags: list[str] = Field(default_factory=list)
+    address: Address = Address()
+    data: dict[bytes, str] = Field(default_factory=dict)
+
+
+class Signup(BaseModel):
+    token: UUID = Field(default_factory=uuid4)
+
+
+class Move(BaseModel):
+    address: Address = NOWHERE
+
+
+@dataclass(frozen=True)
+class Update:
+    patches: dict[str, Patch | Signup | Move]
+
+
+@dataclass(frozen=True)
+class Preview(zc.Query[Any]):
+    patch: Patch
+
+
+def given(model: BaseModel) -> dict[str, Any]:
+    return model.model_dump(exclude_unset=True)
+
+
+def apply(seen: list[Any], command: Patch | Update) -> Any:
+    model = command if isinstance(command, Patch) else command.patches["anna"]
+    seen.append(given(model))
+    return seen[-1]
+
+
+def answer(seen: list[Any], query: Preview) -> Any:
+    return given(query.patch)
+
+
+TYPES: Any = zc.declare_raft_types(Patch | Update, client_commands=Patch | Update, client_queries=Preview)
+USERS: Any = function_application([], apply, types=TYPES, query=answer)
+
+AS_PRESUMED: list[Any] = [Patch(), Patch(admin=True), Patch(address=Address(city="Bern")), Patch(data={b"unset": ""})]
+"""Exactly those fields are set that differ from their defaults."""
+OTHERS: list[Any] = [
+    Patch(admin=False),
+    Patch(mail=None, admin=True),
+    Patch(tags=[]),
+    Patch(address=Address()),
+    Patch(address=Address(city="")),
+    Signup(),
+    Move(address=NOWHERE),
+]
+
+
+def test_set_fields_arrive_at_every_member_from_the_leader_a_follower_and_a_client() -> None:
+    models = [*AS_PRESUMED, *OTHERS]
+    with Cluster(USERS) as cluster, cluster.client() as client:
+        follower = cluster.at(cluster.wait_for_leader() % 3 + 1)
+        for caller in (cluster, follower, client):
+            assert caller.propose(Patch(admin=False)) == {"admin": False}
+            for model in models:
+                assert caller.propose(Update({"anna": model})) == given(model)
+
+        expected = [{"admin": False}, *map(given, models)] * 3
+        for node_id in (1, 2, 3):
+            assert cluster.at(node_id).read_state(list) == expected
+
+
+def test_set_fields_arrive_in_the_query_of_a_client() -> None:
+    with Cluster(USERS, size=1) as cluster, cluster.client() as client:
+        assert client.query(Preview(Patch(admin=False))) == {"admin": False}
+        assert client.query(Preview(Patch())) == {}
+
+
+def test_fields_that_are_in_the_json_of_a_command_arrive_as_set() -> None:
+    command = TYPES.client_command_codec.from_json({"Patch": {"admin": False}})
+    assert given(TYPES.decode_request(TYPES.encode_request(command))) == {"admin": False}
+
+
+@pytest.mark.parametrize("fields", [{"admin": True}, {"admin": True, "mail": None, "tags": []}])
+def test_command_from_a_client_of_version_0_8_keeps_its_set_fields_and_its_bytes_in_the_log(fields: Any) -> None:
+    command = TYPES.client_command_codec.decode(cbor2.dumps({"Patch": fields}))
+    assert given(command) == {"admin": True}
+    assert TYPES.encode_request(command) == cbor2.dumps({"Patch": {"admin": True}})
+
+
+def test_recorded_default_does_not_say_which_of_its_fields_are_set() -> None:
+    shape = zc.declare_raft_types(Move).request_codec.shape
+    _, default = shape[1][1]["address"]
+    assert cbor2.loads(default) == {}
+
+
+def types_of(kind: Any) -> Any:
+    return zc.declare_raft_types(kind, client_commands=kind)
+
+
+OLD: Any = create_model("Patch", admin=(bool, False))
+NEW: Any = create_model("Patch", admin=(bool, False), banned=(bool, False), address=(Address, Address()))
+
+
+def test_field_that_a_later_release_has_added_is_not_set_in_an_old_entry_or_call() -> None:
+    old = types_of(OLD)
+    new = types_of(NEW)
+    entry = old.encode_request(OLD(admin=False))
+    call = old.client_command_codec.encode(OLD(admin=False))
+    assert new.decode_request(entry).model_fields_set == {"admin"}
+    assert new.client_command_codec.decode(call).model_fields_set == {"admin"}
+    assert new.encode_request(NEW(admin=False)) == entry
+
+
+def test_member_that_lacks_a_field_refuses_it_only_if_it_is_set() -> None:
+    at_member = types_of(OLD).client_command_codec
+    at_client = types_of(NEW).client_command_codec
+    assert at_member.decode(at_client.encode(NEW(admin=False))).model_fields_set == {"admin"}
+    with pytest.raises(zc.ConversionError, match="unknown field 'banned'"):
+        at_member.decode(at_client.encode(NEW(banned=False)))
+
+    old_shape = types_of(OLD).request_codec.shape
+    assert types_of(NEW).request_codec.find_incompatibility(NEW(admin=False), old_shape) == ""
+    assert types_of(NEW).request_codec.find_incompatibility(NEW(banned=False), old_shape) == "request.banned"
+
+
+def test_release_in_which_the_model_is_a_dataclass_reads_its_entries_and_calls() -> None:
+    plain = make_dataclass("Patch", [("admin", bool, False)])
+    entry = types_of(OLD).encode_request(OLD(admin=False))
+    call = types_of(OLD).client_command_codec.encode(OLD(admin=False))
+    assert types_of(plain).decode_request(entry) == plain()
+    assert types_of(plain).client_command_codec.decode(call) == plain()
+
+
+def test_only_a_command_that_needs_it_waits_for_toolkit_level_7(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", 6)
+    with Cluster(USERS) as cluster, cluster.client() as client:
+        monkeypatch.undo()
+        cluster.restart(1)
+        cluster.restart(2)
+        for caller in (cluster.at(1), cluster.at(2), client):
+            for model in AS_PRESUMED:
+                assert caller.propose(Update({"anna": model})) == given(model)
+            for model in OTHERS:
+                with pytest.raises(CommandTooNew, match=r"toolkit level 6.* 0\.9 at all members"):
+                    caller.propose(Update({"anna": model}))
+        assert cluster.read_state(len) == 3 * len(AS_PRESUMED)
+
+        cluster.restart(3)
+        cluster.advance(5)
+        assert cluster.propose(Patch(admin=False)) == {"admin": False}
