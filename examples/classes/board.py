@@ -24,7 +24,7 @@ class Card:
 
 
 @dataclass
-class Board(zc.Replicated):
+class Board(zc.Replicated, refusals=Refused):
     passwords: dict[str, Password] = field(default_factory=dict)
     sessions: dict[str, str] = field(default_factory=dict)  # the user of each
     roles: dict[tuple[str, str], str] = field(default_factory=dict)  # by room and user

@@ -10,7 +10,7 @@ class LeaseLost(zc.DomainError):
 
 
 @dataclass
-class Leases(zc.Replicated):
+class Leases(zc.Replicated, refusals=LeaseLost):
     leases: dict[str, tuple[str, int]] = field(default_factory=dict)
     last_token: int = 0
 

@@ -14,7 +14,7 @@ class NotHeld(zc.DomainError):
 
 
 @dataclass
-class Seats(zc.Replicated):
+class Seats(zc.Replicated, refusals=SeatTaken | NotHeld):
     customers: dict[str, str] = field(default_factory=dict)
 
     @zc.command

@@ -11,7 +11,7 @@ class WrongStatement(zc.DomainError):
     pass
 
 
-class Sql(ReplicatedDatabase):
+class Sql(ReplicatedDatabase, refusals=WrongStatement):
     @zc.command
     def execute(self, statements: list[tuple[str, list[Any]]]) -> list[list[tuple[Any, ...]]]:
         """Run statements with their parameters in one transaction; return the rows of each."""

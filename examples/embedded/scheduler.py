@@ -46,7 +46,7 @@ class Refused(zc.DomainError):
 
 
 @dataclass
-class Schedule(zc.Replicated):
+class Schedule(zc.Replicated, refusals=Refused):
     containers: dict[str, Container] = field(default_factory=dict)
     machines: list[str] = field(default_factory=list)  # those that have a lease
 

@@ -34,7 +34,7 @@ class Taken(zc.DomainError):
 
 
 @dataclass
-class Seats(zc.Replicated):
+class Seats(zc.Replicated, refusals=Taken):
     held: dict[str, str] = field(default_factory=dict)
 
     @zc.command

@@ -63,7 +63,7 @@ class Form(BaseModel):
     note: str = ""
 
 
-class Bank(zc.Replicated):
+class Bank(zc.Replicated, refusals=AccountClosed):
     """Every call takes ``seconds``. A timer or a task makes a second payment, with the negated id of its command."""
 
     RELEASE: ClassVar[Release]

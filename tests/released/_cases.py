@@ -69,7 +69,7 @@ class Negative(zc.DomainError):
 
 
 @dataclass
-class Shelves(zc.Replicated):
+class Shelves(zc.Replicated, refusals=Negative):
     stock: Stock = field(default_factory=Stock)
 
     @zc.command
@@ -128,7 +128,7 @@ class LaterShelves(Shelves, name="Shelves"):
         return [each.count for each in self.by_item(item).values()]
 
 
-class Warehouse(ReplicatedDatabase):
+class Warehouse(ReplicatedDatabase, refusals=Negative):
     migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
 
     @zc.command

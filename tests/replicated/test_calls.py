@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from random import Random
-from types import ModuleType
 from typing import Any
 
 import pytest
@@ -22,9 +21,12 @@ seats = example("seats")
 Seats = seats.Seats
 
 
+@dataclass
 class Refused(zc.DomainError):
-    def __init__(self, number: int) -> None:
-        super().__init__(f"{number} is refused", details={"number": number})
+    number: int
+
+    def __str__(self) -> str:
+        return f"{self.number} is refused"
 
 
 class WithReason(zc.DomainError):
@@ -32,7 +34,7 @@ class WithReason(zc.DomainError):
         super().__init__("own_reason")
 
 
-class Alarms(zc.Replicated):
+class Alarms(zc.Replicated, refusals=Refused):
     """The methods that both kinds of state share."""
 
     def record(self, text: str) -> None:
@@ -153,50 +155,6 @@ def test_reason_does_not_select_a_class_of_another_application_or_turn_a_check_i
     for error in (zc.DomainError("NotHeld"), CommandRefused("Refused"), zc.DomainError("CommandRefused")):
         assert zc.Application(example("jobs").Jobs).types.own_refusal(error) is error
     assert type(types.own_refusal(CommandRefused("Refused"))) is CommandRefused
-
-
-class User:
-    class NotFound(zc.DomainError):
-        pass
-
-
-class Order:
-    class NotFound(zc.DomainError):
-        pass
-
-
-def test_name_of_two_refusals_selects_neither_and_a_refusal_with_a_class_keeps_it() -> None:
-    types = zc.Application(InObjects).types
-    for error in (zc.DomainError("NotFound"), User.NotFound(), Order.NotFound()):
-        assert types.own_refusal(error) is error
-
-
-def test_refusal_that_an_imported_package_exports_has_its_class(monkeypatch: pytest.MonkeyPatch) -> None:
-    """That is the case with ``from shop import errors`` and ``raise errors.Exported()``."""
-    exported = type("Exported", (zc.DomainError,), {"__module__": "shop.errors._stock"})
-    errors = ModuleType("shop.errors")
-    vars(errors)["Exported"] = exported
-    monkeypatch.setitem(globals(), "errors", errors)
-
-    @dataclass
-    class Shop(zc.Replicated):
-        @zc.command
-        def buy(self) -> None:
-            raise errors.Exported("nothing is left")
-
-    with Cluster(Shop, 1) as cluster, cluster.client() as client:
-        for caller in (cluster, client):
-            with pytest.raises(exported):
-                caller.propose(Shop.buy())
-
-
-class ValueRefused(zc.DomainError):
-    """The toolkit has a private class with this name."""
-
-
-def test_private_refusal_of_the_toolkit_does_not_make_a_name_ambiguous() -> None:
-    for types in (zc.Application(InObjects).types, zc.declare_raft_types()):
-        assert type(types.own_refusal(zc.DomainError("ValueRefused"))) is ValueRefused
 
 
 def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:

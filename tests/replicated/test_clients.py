@@ -47,7 +47,7 @@ class Negative(zc.DomainError):
 
 
 @dataclass
-class Shop(zc.Replicated):
+class Shop(zc.Replicated, refusals=Negative):
     payments: list[Payment] = field(default_factory=list)
 
     @zc.command

@@ -70,7 +70,7 @@ BROKEN: set[str] = set()
 """The texts for which ``add`` fails until a test has fixed it."""
 
 
-class Methods(zc.Replicated):
+class Methods(zc.Replicated, refusals=Full):
     """The methods of both kinds of class."""
 
     def _append(self, text: str) -> None:
@@ -339,7 +339,7 @@ class Seat:
 
 
 @dataclass
-class Hall(zc.Replicated, name="hall"):
+class Hall(zc.Replicated, name="hall", refusals=FrozenRefusal):
     rows: dict[str, int] = field(default_factory=dict)
 
     @zc.command
@@ -359,11 +359,12 @@ class LaterHall(Hall, name="hall"):
         return dict.fromkeys(seats, 10)
 
 
-@pytest.mark.parametrize("kind", [FrozenRefusal, RefusalWithNew])
+@pytest.mark.parametrize("kind", [FrozenRefusal, zc.DomainError])
 def test_refusal_of_an_unusual_class_arrives_and_stops_no_member(kind: type[zc.DomainError]) -> None:
     with Cluster(Hall) as cluster:
-        with pytest.raises(kind):
+        with pytest.raises(kind) as caught:
             cluster.propose(Hall.refuse(kind is FrozenRefusal))
+        assert type(caught.value) is kind
         cluster.advance(1)
         assert cluster.read_state(lambda hall: hall.rows) == {}
 

@@ -63,7 +63,7 @@ IN_JSON = {
 }
 
 
-class Bank(ReplicatedDatabase):
+class Bank(ReplicatedDatabase, refusals=Declined | Closed | Odd):
     @zc.command
     def refuse(self, how: str, is_checked: bool = False) -> None:
         raise REFUSALS[how]()

@@ -108,11 +108,6 @@ class FunctionStateMachine:
         self._function = apply
         self._takes_context = definition.takes_context
         self._codec = definition.codec
-        self.module_name: str = getattr(getattr(apply, "func", apply), "__module__", None) or ""
-        """The module that defines ``apply``, or the function in that ``partial``.
-
-        :meta private:
-        """
         self.state_shape = self._codec.shape
         self.cluster_shape: Shape | None = None
         """The shape that the cluster has recorded, which every snapshot must fit. The node sets it.

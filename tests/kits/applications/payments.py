@@ -34,7 +34,7 @@ class Payment:
 
 
 @dataclass
-class InFields(zc.Replicated):
+class InFields(zc.Replicated, refusals=InsufficientFunds):
     accounts: dict[int, Account] = field(default_factory=dict)
     payments: dict[int, Payment] = field(default_factory=dict)
 
@@ -71,7 +71,7 @@ class InFields(zc.Replicated):
         return sum(BALANCE - self.accounts[number].balance for number in range(first, end))
 
 
-class InDatabase(ReplicatedDatabase):
+class InDatabase(ReplicatedDatabase, refusals=InsufficientFunds):
     """The same payments and lookups as in :class:`InFields`."""
 
     migrations = {

@@ -106,6 +106,10 @@ def make_machine() -> zc.FunctionStateMachine:
 
 
 TYPES = zc.declare_raft_types(
-    Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup, local_queries=OwnedBy
+    Allocate | Release,
+    client_commands=Allocate | Release,
+    client_queries=Lookup,
+    local_queries=OwnedBy,
+    refusals=NoSuchLease,
 )
 application = zc.Application(make_machine, name="registry", types=TYPES, query=query, check_command=check_command)

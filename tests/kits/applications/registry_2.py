@@ -129,7 +129,11 @@ def make_machine() -> zc.FunctionStateMachine:
 
 
 TYPES = zc.declare_raft_types(
-    Allocate | Release, client_commands=Allocate | Release, client_queries=Lookup | CountFree, local_queries=OwnedBy
+    Allocate | Release,
+    client_commands=Allocate | Release,
+    client_queries=Lookup | CountFree,
+    local_queries=OwnedBy,
+    refusals=NoSuchLease,
 )
 application = zc.Application(
     make_machine,

@@ -28,7 +28,7 @@ from zlayer_consensus import (
     SnapshotRestored,
     declare_raft_types,
 )
-from zlayer_consensus._encoding import cbor, refusals
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import ApplyFailed, CommandRefused, CommandTooNew, DomainError, TypesChanged, VersionTooOld
 from zlayer_consensus.node import declaration_of
 from zlayer_consensus.testing import Cluster
@@ -559,15 +559,6 @@ class ArgumentTests(SynchronousTestCase):
         for module in (old, new):
             refusal = module.application.types.own_refusal(DomainError("NoSuchLease", "ip9"))
             self.assertIs(type(refusal), module.NoSuchLease)
-
-    def test_whole_package_counts_as_the_copy_unless_it_also_has_the_original(self) -> None:
-        others = refusals.OtherVersions()
-        others.add("shop.v1.logic", "shop.logic")
-        others.add("bank.logic_v1", "bank.logic")
-        others.add("one", "one")
-        modules = ["shop.v1.errors", "shop.errors", "shop.v10", "bank.logic_v1", "bank.errors", "one"]
-        copied = [name for name in modules if type("Refusal", (), {"__module__": name}) in others]
-        self.assertEqual(copied, ["shop.v1.errors", "bank.logic_v1"])
 
     def test_schema_has_a_new_key_only_with_previous(self) -> None:
         def schema(application: Application) -> Any:

@@ -7,7 +7,6 @@ import pickle
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, make_dataclass
 from enum import Enum
-from functools import wraps
 from io import BytesIO
 from typing import Annotated, Any, Generic, TypeVar, assert_type
 
@@ -73,7 +72,7 @@ def check(state: dict[str, int], query: Check) -> None:
 
 
 def application(request: Any, response: Any = Any, function: Any = apply) -> zc.Application[Any, Any, Any]:
-    types = zc.declare_raft_types(request, response, client_commands=request, client_queries=Check)
+    types = zc.declare_raft_types(request, response, client_commands=request, client_queries=Check, refusals=NoCapacity)
     return zc.Application(lambda: zc.FunctionStateMachine({}, function), name="fleet", types=types, query=check)
 
 
@@ -221,175 +220,6 @@ def test_refusal_of_a_query_has_its_class(cluster: Cluster[Any, Any, Any]) -> No
         for call in (caller.query, caller.wait_until):
             with pytest.raises(NoCapacity):
                 call(Check())
-
-
-def test_refusal_of_a_plain_command_has_its_class() -> None:
-    class NoPlainCommands(zc.DomainError):
-        pass
-
-    def refuse(state: object, command: object) -> None:
-        raise NoPlainCommands("not today")
-
-    plain = zc.Application(lambda: zc.FunctionStateMachine({}, refuse))
-    with Cluster(plain) as cluster, pytest.raises(NoPlainCommands, match="not today"):
-        cluster.propose("deploy")
-
-
-class User:
-    class NotFound(zc.DomainError):
-        pass
-
-
-class Order:
-    class NotFound(zc.DomainError):
-        pass
-
-
-class OutOfStock(zc.DomainError):
-    def __init__(self, item: str) -> None:
-        super().__init__(f"no {item} is left", details={"left": 0})
-        self.item = item
-
-    def __str__(self) -> str:
-        return f"{self.item} is sold out"
-
-
-class OutOfSeats(zc.DomainError):
-    """It can be printed without its attribute, but a handler would miss that."""
-
-    def __init__(self, row: str) -> None:
-        super().__init__("no seat is left")
-        self.row = row
-
-
-class OutOfRooms(zc.DomainError):
-    def __init__(self, hotel: str) -> None:
-        super().__init__("no room is left")
-        vars(self).update(hotel=hotel)
-
-    def __str__(self) -> str:
-        return f"{vars(self)['hotel']} is full"
-
-
-class OutOfTime(zc.DomainError):
-    """Its instance has an unusual name, and a nested function uses it."""
-
-    def __init__(this, day: str) -> None:
-        super().__init__("no time is left")
-        this.describe = lambda: f"{this.reason} on {day}"
-
-
-class Tagged(zc.DomainError):
-    tags: tuple[str, ...] = ()
-
-    def __init__(self, tag: str) -> None:
-        super().__init__("it has a tag")
-        self.tags += (tag,)
-
-
-class Aliased(zc.DomainError):
-    tag: str
-
-    def __init__(self, tag: str) -> None:
-        super().__init__("it has a tag")
-        error = self
-        error.tag = tag
-
-
-@dataclass
-class OverLimit(zc.DomainError):
-    amount: int
-
-    def __post_init__(self) -> None:
-        self.excess = self.amount - 10
-
-
-def refusing(error: zc.DomainError) -> Cluster[Any, Any, Any]:
-    def refuse(state: object, command: object) -> None:
-        raise error
-
-    return Cluster(application(Count, function=refuse))
-
-
-@pytest.mark.parametrize(
-    ("error", "text", "details"),
-    [
-        (User.NotFound("no such user"), "no such user", {}),
-        (Order.NotFound("no such order"), "no such order", {}),
-        (OutOfStock("tea"), "no tea is left", {"left": 0}),
-        (OutOfSeats("A"), "no seat is left", {}),
-        (OutOfRooms("Ritz"), "no room is left", {}),
-        (OutOfTime("Monday"), "no time is left", {}),
-        (Tagged("red"), "it has a tag", {}),
-        (Aliased("red"), "it has a tag", {}),
-        (OverLimit(12), "OverLimit: amount=12", {"amount": 12}),
-    ],
-)
-def test_refusal_that_is_ambiguous_or_would_lack_an_attribute_is_plain_on_every_route(
-    error: zc.DomainError, text: str, details: dict[str, int]
-) -> None:
-    with refusing(error) as cluster:
-        for propose in routes(cluster):
-            with pytest.raises(zc.DomainError) as caught:
-                propose(Count(1))
-            plain = caught.value
-            assert type(plain) is zc.DomainError
-            assert (plain.reason, str(plain), plain.details) == (type(error).__name__, text, details)
-
-
-class Statistics:
-    last_item = ""
-
-
-@dataclass
-class Counted(zc.DomainError):
-    item: str
-
-    def __post_init__(self) -> None:
-        Statistics.last_item = self.item
-
-
-class Wrapping(zc.DomainError):
-    @wraps(Exception.__init__)  # type: ignore[misc]  # mypy does not support a decorated constructor
-    def __init__(self, *arguments: Any) -> None:
-        super().__init__(*arguments)
-
-
-def test_refusal_has_its_class_although_its_constructor_sets_attributes_of_another_object() -> None:
-    made = zc.declare_raft_types().own_refusal(zc.DomainError("Counted", "", {"item": "tea"}))
-    assert made == Counted("tea")
-
-
-def test_refusal_has_its_class_although_its_constructor_wraps_a_builtin_one() -> None:
-    made = zc.declare_raft_types().own_refusal(zc.DomainError("Wrapping", "no"))
-    assert type(made) is Wrapping
-
-
-def test_refusal_beside_the_commands_is_not_preferred_to_one_with_its_name_elsewhere() -> None:
-    kinds = [type("Missing", (zc.DomainError,), {"__module__": module}) for module in (__name__, "elsewhere")]
-    error = zc.DomainError(kinds[0].__name__)
-    assert zc.declare_raft_types(Deploy).own_refusal(error) is error
-
-
-def test_refusal_whose_field_has_not_arrived_is_plain() -> None:
-    error = zc.DomainError("NoCapacity", "from another release", {"available": 2})
-    assert zc.declare_raft_types(Deploy).own_refusal(error) is error
-
-
-def test_refusal_with_slots_has_its_class_although_its_decorator_has_made_a_second_one() -> None:
-    original = make_dataclass("Slotted", [("free", int), ("unit", str, "GB")], bases=(zc.DomainError,))
-    slotted: Any = dataclass(slots=True)(original)
-    made = zc.declare_raft_types().own_refusal(zc.DomainError("Slotted", "", {"free": 2}))
-    assert made == slotted(2)
-
-
-def test_caller_without_the_class_gets_the_reason_and_the_fields() -> None:
-    def refuse(state: object, command: object) -> None:
-        raise zc.DomainError("OnlyAtTheMembers", "no", {"free": 2})
-
-    with Cluster(application(Count, function=refuse)) as cluster, pytest.raises(zc.DomainError) as caught:
-        cluster.client().propose(Count(1))
-    assert (type(caught.value), caught.value.details) == (zc.DomainError, {"free": 2})
 
 
 @dataclass(frozen=True)

@@ -28,7 +28,7 @@ class Hold:
 
 
 @dataclass
-class Seats(zc.Replicated):
+class Seats(zc.Replicated, refusals=Taken):
     holds: dict[str, Hold] = field(default_factory=dict)
 
     @zc.command

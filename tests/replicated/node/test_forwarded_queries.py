@@ -48,7 +48,7 @@ class NoEntry(zc.DomainError):
     pass
 
 
-class Faults:
+class Faults(zc.Replicated, refusals=NoEntry):
     @zc.query
     def refuse(self, size: int) -> None:
         raise NoEntry(details={"data": bytes(size)})

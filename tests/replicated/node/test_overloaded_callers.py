@@ -29,7 +29,7 @@ class Jammed(zc.DomainError):
 
 
 @dataclass
-class Mill(zc.Replicated):
+class Mill(zc.Replicated, refusals=Jammed):
     done: int = 0
 
     @zc.command

@@ -226,10 +226,7 @@ class Application(Generic[Request, Response, State]):
         if self.previous is not None:
             _check_previous(self.previous, self)
             earlier = self.previous._stages or [self.previous._as_stage()]
-            own = self._as_stage()
-            self._stages = [*earlier, own]
-            for stage in earlier:
-                _tell_refusals_apart(stage, own)
+            self._stages = [*earlier, self._as_stage()]
 
     def _as_stage(self) -> Stage:
         machine = self._make()
@@ -279,15 +276,6 @@ def _first_version(previous: object, migrate: object, version: int) -> int:
     if not 0 < number < version:
         raise ValueError(f"previous must have a version from 1 on that is lower than {version}, not {number}")
     return number + 1
-
-
-def _tell_refusals_apart(old: Stage, new: Stage) -> None:
-    """Let the callers of each of two versions get the refusals of that version, even if both are imported."""
-    old_module = old.template.module_name
-    new_module = new.template.module_name
-    new.types.other_versions.add(old_module, new_module)
-    if old.types is not new.types:
-        old.types.other_versions.add(new_module, old_module)
 
 
 def _check_previous(old: Application, new: Application) -> None:

@@ -1,21 +1,18 @@
 """Lets a previous application answer queries that have the classes of the newest one.
 
 The previous application is a copy of the code, so it has classes of its own, with the same names. A query is converted
-as if it were sent to a member that still runs that code: it is encoded, and decoded again. So is its outcome.
+as if it were sent to a member that still runs that code: it is encoded, and decoded again. So is its result.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, NamedTuple, TypeAlias
 
 from twisted.internet.defer import Deferred
-from twisted.python.failure import Failure
 
 from ..._encoding.raft_types import RaftTypes
-from ..._encoding.refusals import parts_of
-from ...errors import CommandTooNew, ConversionError, DomainError
+from ...errors import CommandTooNew, ConversionError
 from ...storage import ApplyContext, FunctionStateMachine
 
 QueryFunction: TypeAlias = Callable[[Any, Any], object]
@@ -63,14 +60,9 @@ class PreviousQueries:
             except ConversionError as error:
                 raise self._too_new(f"this release refuses its result: {error.problem}") from None
 
-        def failed(failure: Failure) -> None:
-            with self._new_refusals():
-                failure.raiseException()
-
-        with self._new_refusals():
-            result = answer(state, old_query)
+        result = answer(state, old_query)
         if isinstance(result, Deferred):
-            return result.addCallbacks(convert, failed)
+            return result.addCallback(convert)
         return convert(result)
 
     def _old_query(self, query: Any) -> Any:
@@ -88,16 +80,6 @@ class PreviousQueries:
             return self._old.query_codec(self._old.queries[name]).decode(data)
         except ConversionError as error:
             raise self._too_new(f"refuses it: {error.problem}") from None
-
-    @contextmanager
-    def _new_refusals(self) -> Iterator[None]:
-        """Give a refusal the class of the newest application, for callers in this process."""
-        try:
-            yield
-        except DomainError as error:
-            if type(error) not in self._new.other_versions:
-                raise
-            raise self._new.own_refusal(DomainError(*parts_of(error))) from error
 
     def _too_new(self, problem: str) -> CommandTooNew:
         version = self._stage.version
