@@ -201,6 +201,15 @@ class CaptureTests(SynchronousTestCase):
             self.assertGreater(len(list(capture.take())), len(numbers) / _capture.MAX_CAPTURE_VALUES)
             self.assertGreater(len(list(capture.free())), 5)
 
+    def test_number_of_steps_does_not_depend_on_the_addresses_of_the_objects(self) -> None:
+        """Each step takes time in the simulator, where a seed has to give the same run every time."""
+        codec, state = StateCodec(list[Job]), [Job(str(number)) for number in range(20)]
+        counts = set()
+        for bits in (4, 64):  # each object is in a region of its own, or all are in the same
+            self.patch(_capture, "_REGION_BITS", bits)
+            counts.add(len(list(codec.chunks(taken(codec, state)))))
+        self.assertEqual(len(counts), 1)
+
     def test_freed_capture_keeps_nothing_alive_without_the_garbage_collector(self) -> None:
         """A node's process freezes its objects, so a reference cycle would stay for a long time."""
         gc.disable()

@@ -136,9 +136,13 @@ class Capture:
                 seen.add(identity)
             yield b""
 
-        while regions:  # freed in steps, too
-            regions.popitem()
-            yield b""
+        # The ids are freed in steps, too. A step for each region would make a simulation depend on addresses.
+        freed = 0
+        while regions:
+            freed += len(regions.popitem()[1])
+            while freed >= MAX_CAPTURE_VALUES:
+                freed -= MAX_CAPTURE_VALUES
+                yield b""
         [copy] = self._column
         return copy, self._repeated_copies
 
