@@ -87,7 +87,6 @@ class OrderCases(OrderTestCase):
         self.cluster.network.default.delay = (0.04, 0.04)
         self.assertEqual(self.cluster.result(self.other.propose(self.calls.note(1), timeout=5)), 1)
 
-    @pytest.mark.slow
     def test_call_waits_for_an_earlier_one_whose_message_is_lost(self) -> None:
         link = self.link(self.follower, self.leader)
         link.loss = 1
@@ -113,7 +112,6 @@ class OrderCases(OrderTestCase):
         self.patch(parts(self.leader).proposals, "_in_order", lambda batch: ([], batch))
         self.assertIsInstance(self.cluster.result(self.call([1], timeout=0.7))[0], DeadlineExceeded)
 
-    @pytest.mark.slow
     def test_call_that_has_timed_out_holds_up_no_later_one_and_never_takes_effect_after_it(self) -> None:
         link = self.link(self.follower, self.leader)
         link.clogged = True

@@ -40,18 +40,15 @@ class RetryCases(CounterTestCase):
         self.cluster.step = 0.005
         return proposing
 
-    @pytest.mark.slow
     def test_command_whose_leader_dies_before_it_replies_is_applied_once(self) -> None:
         last = self.other.metrics().last.index
         applied = self.cluster.result(self.lose_the_reply(self.add([1])))
         self.assertGreater(applied.index, last + 1)  # it is that of a repetition
         self.assertEqual((applied.result, self.count()), (1, 1))
 
-    @pytest.mark.slow
     def test_error_of_a_repeated_command_is_its_result(self) -> None:
         self.cluster.error(self.lose_the_reply(self.add([-1])), zc.DomainError)
 
-    @pytest.mark.slow
     def test_call_with_its_own_session_is_not_repeated(self) -> None:
         session = self.cluster.result(self.follower.register_session())
         proposing = self.lose_the_reply(self.add([1]), session=session, sequence=1)
@@ -60,13 +57,11 @@ class RetryCases(CounterTestCase):
     def test_call_that_may_not_be_forwarded_fails_at_once(self) -> None:
         self.cluster.error(self.follower.propose(self.add([1]), forward=False), zc.NotLeader, 0.01)
 
-    @pytest.mark.slow
     def test_failure_after_an_unknown_attempt_is_an_unknown_outcome(self) -> None:
         proposing = self.lose_the_reply(self.add([1]), timeout=8)
         self.kill(self.other.node_id)
         self.assertIn("a repetition ended with", str(self.cluster.error(proposing, zc.OutcomeUnknown, 8.1)))
 
-    @pytest.mark.slow
     def test_stop_after_an_unknown_attempt_is_an_unknown_outcome(self) -> None:
         proposing = self.lose_the_reply(self.add([1]), timeout=60)
         self.kill(self.other.node_id)
@@ -101,7 +96,6 @@ class RetryCases(CounterTestCase):
 
 
 class ExpiredSessionCases(CounterTestCase):
-    @pytest.mark.slow
     def test_command_is_applied_once_if_its_session_expires_between_two_attempts(self) -> None:
         """The cluster cannot recognise the command in a new session, so the node has to give up."""
         leader = self.start(self.application, 1, 2, 3, max_sessions=1)

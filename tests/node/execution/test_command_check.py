@@ -43,6 +43,14 @@ class CommandCheckTests(NodeTestCase):
         self.assertEqual(len(self.checked), len(writes) * len(keys))
         self.flushLoggedErrors(KeyError)
 
+    def test_new_leader_checks_a_command_without_retries_that_has_waited_at_it(self) -> None:
+        cluster = self.cluster
+        cluster.crash(self.leader.node_id)
+        writes = [node.propose(["add", "large", 1], retry=False) for node in cluster.nodes.values()]
+        for write in writes:
+            cluster.error(write, QuotaExceeded)
+        self.assertEqual(cluster.leader().machine.state, {})
+
     def test_faulty_check_refuses_the_command_at_leader_and_follower_and_is_logged(self) -> None:
         for node in (self.leader, self.follower):
             error = self.cluster.error(node.propose(["add", "bug", 1]), CommandRefused)

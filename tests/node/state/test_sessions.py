@@ -349,7 +349,6 @@ class SessionTests(NodeTestCase):
         leader = self.cluster.leader()
         self.assertEqual(1, self.cluster.result(leader.propose(["add", "n", 1], session=session, sequence=1)))
 
-    @pytest.mark.slow
     def test_refused_retry_says_that_earlier_outcome_is_unknown(self) -> None:
         """The stored reply is gone, so the error must not claim that the command was never executed."""
         session = self.cluster.result(self.leader.register_session())

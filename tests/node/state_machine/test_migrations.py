@@ -147,6 +147,16 @@ class BeforeTheRiseTests(MigrationTestCase):
         node = self.replace(1, new.application.replace(previous=previous))
         self.cluster.error(node.propose(new.Allocate("late")), CommandTooNew)
 
+    def test_check_of_previous_application_is_used_although_the_new_release_has_none(self) -> None:
+        node = self.replace(1, new.application.replace(check_command=None))
+        self.cluster.settle()
+        self.cluster.result(node.transfer_leadership(1))
+        self.propose(1, new.Allocate("single"))
+        self.cluster.error(node.propose(new.Allocate("single")), CommandRefused)
+
+        self.upgrade(new.application.replace(check_command=None), ids=(2, 3))
+        self.propose(1, new.Allocate("single"))
+
     def test_member_can_go_back_with_a_snapshot_of_the_new_release(self) -> None:
         self.propose(1, new.Allocate("dora"))
         self.cluster.result(self.node.snapshot())
@@ -282,6 +292,31 @@ class RiseTests(MigrationTestCase):
         self.upgrade()
         self.upgrade(new.application.replace(version=3))
         self.upgrade(new.without_copy.replace(version=4))
+        self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip2", "dora"))
+
+    def test_timers_fire_after_the_rise_if_only_the_new_release_has_timers(self) -> None:
+        first = function_application(["old"], list.append)
+        second = function_application(
+            list[str](),
+            list.append,
+            next_timer=lambda state: 0 if "due" in state else None,
+            on_timer=lambda state, _context: state.remove("due"),
+            version=2,
+            previous=first,
+            migrate=lambda state, _context: [*state, "due"],
+        )
+        self.start_cluster(first)
+        self.upgrade(second)
+        self.cluster.until(lambda: self.cluster.states() == [["old"]] * 3, seconds=1.0)
+
+    def test_members_take_a_snapshot_after_the_rise_although_they_have_one_from_before(self) -> None:
+        """The copy can be deleted only then."""
+        self.start_cluster()
+        for node in self.cluster.nodes.values():
+            self.cluster.result(node.snapshot())
+        self.upgrade()
+        self.cluster.run(3.0)
+        self.replace_all(new.without_copy)
         self.assertEqual(self.propose(1, new.Allocate("dora")), new.Lease("ip2", "dora"))
 
     def test_migration_may_remove_the_timers(self) -> None:

@@ -429,7 +429,6 @@ class ForwardingTests(NodeTestCase):
             )
             self.assertEqual([each.error for each in reply.outcomes], [error])
 
-    @pytest.mark.slow
     def test_duplicate_request_has_unknown_outcome_after_leader_steps_down(self) -> None:
         """The first delivery executed the command, so a ``not_leader`` reply would wrongly deny that (J-42, J-44)."""
         old = self.leader
@@ -474,7 +473,6 @@ class ForwardingTests(NodeTestCase):
         self.assertGreaterEqual(node.machine.state.get("n", 0), found[int])
         self.assertLessEqual(node.machine.state.get("n", 0), found[int] + found[OutcomeUnknown])
 
-    @pytest.mark.slow
     def test_refused_proposal_has_unknown_outcome_if_a_duplicate_could_succeed(self) -> None:
         """The node at an address, and the peers it trusts, can change between two deliveries of a request (J-44)."""
         spy, node = self.watch(), self.follower
@@ -645,7 +643,6 @@ class PipelineTests(NodeTestCase):
         replaced = outcomes(self.cluster, waiting)
         self.assertCountEqual([*replaced, target.machine.state["x"]], [None, *range(90)])
 
-    @pytest.mark.slow
     def test_leader_executes_each_batch_once_in_whatever_order_they_arrive(self) -> None:
         errors = [self.errors(self.send(number))[0] for number in (3, 3, 1, 2, 1)]
         self.assertEqual(errors, ["", "outcome_unknown", "", "", "outcome_unknown"])

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from itertools import product
+from typing import Any, ClassVar
 
 import pytest
+from twisted.internet.defer import CancelledError
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
 from tests.node._helpers import OPERATIONS_WITH_TIMEOUT
+from zlayer_consensus import ConsensusNode
 from zlayer_consensus.errors import Overloaded
 from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
 
@@ -53,6 +56,31 @@ class TimeoutTests(NodeTestCase):
                 self.assertEqual(self.cluster.result(node.read_state(lambda state: state["key"], timeout=timeout)), 1)
             self.cluster.result(node.wait.metrics(lambda metrics: True, timeout=1e-9))
         self.cluster.error(self.follower.wait.metrics(lambda metrics: False, timeout=1e-9))
+
+
+class PendingLimitTests(NodeTestCase):
+    """A node has room for two of these commands."""
+
+    settings: ClassVar = {"max_proposal_bytes": 1000, "max_pending_bytes": 1000}
+    command = ("set", "key", bytes(400))
+
+    def assert_has_room_for_two(self, node: ConsensusNode, *, retry: bool) -> None:
+        first, second, third = (node.propose(self.command, retry=retry) for _ in range(3))
+        self.failureResultOf(third, Overloaded)
+        self.cluster.result(first)
+        self.cluster.result(second)
+
+    def test_cancelled_call_no_longer_counts(self) -> None:
+        """It is cancelled while it is queued, or after it was sent or appended."""
+        for node, retry, turns in product((self.leader, self.follower), (True, False), (0, 1)):
+            call = node.propose(self.command, retry=retry)
+            self.cluster.clock.pump([0] * turns)
+            call.cancel()
+            self.failureResultOf(call, CancelledError)
+
+            self.cluster.run(0.05)
+            self.assertEqual(node.metrics().pending_proposals, 0)
+            self.assert_has_room_for_two(node, retry=retry)
 
 
 class ReadLimitTests(NodeTestCase):

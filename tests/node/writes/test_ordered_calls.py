@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.cases import ordered_calls
+from zlayer_consensus.node._writes._ordered_calls import _ACKNOWLEDGE_EVERY
 
 
 @dataclass(frozen=True)
@@ -45,3 +46,24 @@ class OrderTests(WithStateMachine, ordered_calls.OrderCases):
 
 class SessionTests(WithStateMachine, ordered_calls.SessionCases):
     pass
+
+
+class AcknowledgementTests(WithStateMachine):
+    """A node tells the members which replies of its session they may drop."""
+
+    def test_reply_to_the_oldest_open_call_is_kept_for_its_repetition(self) -> None:
+        """Otherwise the caller would be told that a command was not applied, although it was."""
+        self.begin()
+        self.cluster.result(self.call(range(_ACKNOWLEDGE_EVERY - 1)))
+        link = self.link(self.follower, self.leader)
+        link.reply_loss = 1
+        unanswered = self.call([1000])
+        self.cluster.run(0.05)
+        link.reply_loss = 0
+
+        last = self.leader.metrics().last.index
+        self.cluster.result(self.call([1001]))
+        self.cluster.run(0.05)
+        self.assertEqual(self.leader.metrics().last.index, last + 2, "an acknowledgement should follow the command")
+        self.assertNoResult(unanswered)
+        self.assertEqual(self.cluster.result(unanswered), [_ACKNOWLEDGE_EVERY])

@@ -18,7 +18,6 @@ from zlayer_consensus.raft import HeartbeatRequest, LogId, VoteRequest
 class OutcomeTests(NodeTestCase):
     """A proposal fails definitely only if it cannot have been executed. Otherwise its outcome is unknown."""
 
-    @pytest.mark.slow
     def test_timeout_after_append_is_an_unknown_outcome(self) -> None:
         """The entry is in the log and may still be committed (H-87, J-44)."""
         self.cluster.isolate(self.leader)
@@ -79,7 +78,6 @@ class OutcomeTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(waiting), 1)
 
-    @pytest.mark.slow
     def test_cancelling_does_not_undo_an_appended_proposal(self) -> None:
         waiting = self.leader.propose(["set", "a", 1], retry=False)
         self.cluster.clock.advance(0)
@@ -89,7 +87,6 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(self.cluster.states(), [{"a": 1}] * 3)
         self.assertEqual(self.leader.metrics().pending_proposals, 0)
 
-    @pytest.mark.slow
     def test_cancelling_a_queued_proposal_releases_its_slot(self) -> None:
         waiting = self.leader.propose(["set", "a", 1], retry=False)
         waiting.cancel()
@@ -105,7 +102,6 @@ class OutcomeTests(NodeTestCase):
         error = self.cluster.error(node.propose(["set", "a", 1], retry=False), NotLeader)
         self.assertIsNone(error.leader_id)
 
-    @pytest.mark.slow
     def test_lost_reply_to_forwarded_proposal_is_an_unknown_outcome(self) -> None:
         """The leader may have executed the command, so the follower must not send it again (J-42)."""
         node = self.follower
@@ -126,7 +122,6 @@ class OutcomeTests(NodeTestCase):
         self.cluster.error(node.propose(["add", "n", 1], retry=False), NotLeader)
         self.cluster.network.attach(self.leader.peer_address, self.leader)
 
-    @pytest.mark.slow
     def test_former_leader_refuses_forwarded_proposal_instead_of_forwarding_it_again(self) -> None:
         """The caller gets ``NotLeader`` with the id of the new leader, and the command is not executed."""
         old = self.leader
@@ -137,6 +132,18 @@ class OutcomeTests(NodeTestCase):
         error = self.cluster.error(node.propose(["add", "n", 1], retry=False), NotLeader)
         self.assertEqual(error.leader_id, other.node_id)
         self.assertEqual(other.machine.state, {})
+
+    def test_forwarded_proposal_has_an_unknown_outcome_if_its_node_stops(self) -> None:
+        """The leader has applied both commands, so a caller who was told otherwise might repeat them (J-45)."""
+        node = self.follower
+        self.cluster.result(node.propose(["set", "n", 0]))  # registers the session
+        self.cluster.network.link(node.peer_address, self.leader.peer_address).reply_loss = 1
+        calls = [node.propose(["add", "n", 1], timeout=60.0, retry=retry) for retry in (True, False)]
+        self.cluster.until(lambda: self.leader.machine.state == {"n": 2})
+
+        self.cluster.stop(node.node_id)
+        for call in calls:
+            self.failureResultOf(call, OutcomeUnknown)
 
 
 class DeposedTests(NodeTestCase):
