@@ -113,11 +113,13 @@ CLASSES := --scenario tests.replicated.simulation._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
+	@$(SIMULATE) --seeds 1..8
 	@$(SIMULATE) $(MACHINE) --seeds 1..2
 	@$(SIMULATE) $(STORE) --seeds 1..12
 	@$(SIMULATE) $(CLASSES) --seeds 1..4
 
 soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 CLASS_SEEDS=1..5000
+	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(MACHINE) --seeds $(or $(MACHINE_SEEDS),$(SEEDS),1..5000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(STORE) --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)

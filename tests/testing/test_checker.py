@@ -123,9 +123,9 @@ class BitRotTests(SynchronousTestCase):
 class UpgradeTests(SynchronousTestCase):
     """Nodes are restarted with another release of the application."""
 
-    def run_with(self, seed: int = 1) -> Outcome:
+    def run_with(self) -> Outcome:
         plan = Plan.draw(7)
-        return run_plan(plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", seed),)))
+        return run_plan(plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", 1),)))
 
     @pytest.mark.slow
     def test_new_commands_are_used_once_all_nodes_are_upgraded(self) -> None:
@@ -133,12 +133,12 @@ class UpgradeTests(SynchronousTestCase):
         self.assertEqual(outcome.verdict, "passed", str(outcome))
         self.assertEqual(outcome.counts["versions raised"], 1)
         self.assertGreater(outcome.counts["failed: command_too_new"], 0)
-        self.assertGreater(outcome.counts["ok new put"], 0)
+        self.assertGreater(outcome.counts["ok exchange"], 0)
 
     @pytest.mark.slow
     def test_accepting_new_commands_before_all_nodes_are_upgraded_is_detected(self) -> None:
         self.patch(VersionedDeclaration, "check_command", lambda *_: None)
-        outcome = self.run_with(seed=4)
+        outcome = self.run_with()
         self.assertEqual((outcome.verdict, outcome.invariant), ("safety", "versions"), str(outcome))
 
 

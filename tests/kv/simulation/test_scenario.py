@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
+import sys
 from random import Random
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests import ROOT
 from tests.kv.simulation import _coordination
 from zlayer_consensus.kv import Delete, Put, encode
 from zlayer_consensus.kv._simulation import _scenario as store
@@ -17,7 +22,7 @@ from zlayer_consensus.testing.simulation._run import run_seed
 
 
 class StoreTests(SynchronousTestCase):
-    """Tests for the key-value store that the simulator runs by default."""
+    """Tests for the key-value store that the simulator runs."""
 
     def test_store_concatenates_appends_and_executes_commands_wrapped_in_a_tag(self) -> None:
         machine = store.AppendingStore()
@@ -55,3 +60,13 @@ class SeedTests(SynchronousTestCase):
         expected = {"election", "crash", "power loss", "lost write", "torn write", "bit rot while running"}
         expected |= {"snapshot taken", "snapshot received"}
         self.assertEqual(expected - counted, set())
+
+    def test_seed_gives_the_same_run_whatever_the_hashes_of_strings_are(self) -> None:
+        command = [sys.executable, "-m", "zlayer_consensus.testing.simulate", "--json", "--seed", "225"]
+        command += ["--scenario", f"{_coordination.__name__}:scenario"]
+        digests = set()
+        for hash_seed in ("1", "77"):
+            environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
+            done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=300, check=True)
+            digests.add(json.loads(done.stdout)["digest"])
+        self.assertEqual(len(digests), 1)

@@ -8,4 +8,4 @@
 from ._scenario import CoordinationScenario
 
 scenario = CoordinationScenario()
-"""A scenario of ``make simulate`` and ``make soak``, and that of ``make mutants`` unless a patch names another."""
+"""A scenario of ``make simulate`` and ``make soak``, and that of the mutants that need the store."""

@@ -1,4 +1,4 @@
-"""The simulator's default scenario, with clients of leases, watches and locks in about a third of the runs."""
+"""The scenario of the store, with clients of leases, watches and locks in about a third of the runs."""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ class Task:
 class Attempt:
     """One call to one node, for one task or for several at once."""
 
-    __slots__ = ("ask", "deadline", "moment", "open", "process", "since_ms", "tasks", "timer")
+    __slots__ = ("ask", "cancelled", "deadline", "moment", "open", "process", "since_ms", "tasks", "timer")
 
     def __init__(self, tasks: list[Task], process: Process) -> None:
         self.tasks = tasks
@@ -127,6 +127,8 @@ class Attempt:
         """The cluster's working time in milliseconds when the request arrived."""
         self.open = 0
         """How many Deferreds have not fired."""
+        self.cancelled: list[Task] = []
+        """The tasks whose Deferreds the client has cancelled."""
         self.timer: Timer | None = None
         """Fires when the client stops waiting."""
 
@@ -194,6 +196,8 @@ class Client:
         """The probability that it loses a response."""
         self.lets_node_retry = Random(f"{context.plan.seed} retries {number}").random() < 0.85
         """Whether it keeps the default ``retry=True``, if it has no session."""
+        self.cancels = 0.0
+        """The probability that it cancels a call, unless the response comes first."""
         self.home: Host | None = None
         self.focus: Focus | None = None
         self.session = 0
@@ -232,6 +236,25 @@ class Client:
             tasks = [each for _ in range(count) if (each := self._next()) is not None]
             if tasks:
                 self._begin(tasks)
+
+    def burst(self, process: Process, count: int) -> None:
+        """Make many calls at one node in the same turn of its reactor, and repeat none of them."""
+        tasks = [each for _ in range(count) if (each := self._next()) is not None]
+        for task in tasks:
+            task.tries = 1
+            self.in_flight[task] = None
+            self._tracker.begin(task)
+        self._send(tasks, process)
+
+    def patience(self) -> float | None:
+        """Draw after how many seconds it cancels a call; None if it does not."""
+        if not self.cancels or self.random.random() >= self.cancels:
+            return None
+        # A call may still be queued, be on its way to the leader or the disks, or wait for an election.
+        knobs = self._context.knobs
+        round_trip = 2 * knobs.delay[1] + knobs.disk_latency
+        longest = self.random.choice((0.0, round_trip, 3 * round_trip, knobs.config.election_timeout_max))
+        return self.random.uniform(0.0, longest)
 
     def _next(self) -> Task | None:
         action = self._actions(self.random, self.number)

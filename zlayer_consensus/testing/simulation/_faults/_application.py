@@ -1,4 +1,4 @@
-"""Faults around the application: rolling upgrades, an ``apply`` that raises or is slow, hanging timers, overload."""
+"""Faults around the application: upgrades, an ``apply`` that raises or is slow, hanging timers, and its callers."""
 
 from __future__ import annotations
 
@@ -16,6 +16,8 @@ _PAUSE_LIMITS = 10
 """After a timer has reached ``method_timeout``, its method pauses for this many times that limit."""
 _RETRY_SECONDS = 1.0
 """How long such a timer waits before it runs again."""
+_LONG_BURST = 300
+"""So many calls make a node acknowledge replies of its ordered session."""
 
 
 class ApplicationFaults:
@@ -81,6 +83,38 @@ class ApplicationFaults:
         self._context.trace("overload")
         self._workload.set_pace(random.choice((5, 20)))
         self._context.later(0.5 * self._context.span(random), self._workload.set_pace, 1)
+
+    def burst_at_leader(self, random: Random) -> None:
+        """Let a program propose many commands at once at the leader."""
+        self._burst(random, self._cluster.leaders()[:1])
+
+    def burst_at_follower(self, random: Random) -> None:
+        """Let a program propose many commands at once at a node that does not lead."""
+        leaders = self._cluster.leaders()
+        running = [host for host in self._cluster.hosts.values() if host.process is not None and not host.gone]
+        self._burst(random, [host for host in running if host not in leaders])
+
+    def _burst(self, random: Random, hosts: list[Host]) -> None:
+        if not hosts:
+            return
+        host = random.choice(hosts)
+        assert host.process is not None
+
+        sizes = [10, 30]
+        if self._context.knobs.takes_long_bursts:
+            sizes.append(_LONG_BURST)
+        size = random.choice(sizes)
+
+        self._context.count("burst")
+        self._context.trace("burst", f"{size} calls at node {host.node_id}")
+        self._workload.burst(host.process, size, cancels=random.choice((0.0, 0.0, 0.3)))
+
+    def cancellations(self, random: Random) -> None:
+        """Let all clients cancel some of their calls for a while."""
+        share = random.choice((0.1, 0.5))
+        self._context.trace("cancellations", f"of {share:.0%} of the calls")
+        self._workload.set_cancels(share)
+        self._context.later(self._context.long_span(random), self._workload.set_cancels, 0.0)
 
     def idle(self, random: Random) -> None:
         """Pause the clients. Sometimes the leader's cluster time skips hours or years, to simulate a long one."""

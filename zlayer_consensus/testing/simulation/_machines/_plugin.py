@@ -76,10 +76,6 @@ class ProcessorReplica(ABC):
 class SimulatorPlugin:
     """The base class of the plugins in ``_plugins.SIMULATOR``."""
 
-    def default_scenario(self) -> Scenario | None:
-        """Return the scenario that runs if none is named, if this plugin has one."""
-        return None
-
     def configure(self, machine: IStateMachine, plan: Plan) -> None:
         """Give a new machine the settings of a plan, if it is one of this plugin's application."""
 
