@@ -59,4 +59,5 @@ from .storage import IStateMachineStore as IStateMachineStore
 from .storage import MemLogStore as MemLogStore
 from .storage import MemStateMachine as MemStateMachine
 from ._calls.application import Calls as Calls
+from ._calls.batcher import Batcher as Batcher
 from ._calls.members import MemberCalls as MemberCalls
