@@ -16,6 +16,8 @@ from zlayer_consensus.sqlite import ReplicatedDatabase
 ACCOUNTS: Final = range(3)
 CLOSED_ACCOUNT: Final = 9
 SCHEDULE_SECONDS: Final = 20
+MAX_ITEMS: Final = 256
+"""The most payments in one command."""
 OBSERVERS: Final[list[Callable[[Release, str, int], object]]] = []
 """Called with the release, the method and the id of each call that starts to run."""
 
@@ -38,8 +40,9 @@ class NewBug(Exception):
     pass
 
 
+@dataclass
 class AccountClosed(zc.DomainError):
-    pass
+    account: int
 
 
 def _start(release: Release, method: str, id: int, seconds: float) -> None:
@@ -63,6 +66,13 @@ class Form(BaseModel):
     note: str = ""
 
 
+@dataclass(frozen=True)
+class Deposit:
+    id: int
+    account: int
+    seconds: float
+
+
 class Bank(zc.Replicated, refusals=AccountClosed):
     """Every call takes ``seconds``. A timer or a task makes a second payment, with the negated id of its command."""
 
@@ -72,6 +82,18 @@ class Bank(zc.Replicated, refusals=AccountClosed):
     def deposit(self, id: int, account: int, seconds: float) -> int:
         _start(self.RELEASE, "deposit", id, seconds)
         return self.pay(id, account)
+
+    @zc.command
+    def deposit_many(self, deposits: list[Deposit]) -> list[int | AccountClosed]:
+        """Make the payments of a ``Batcher``. Each has its own balance or refusal."""
+        results: list[int | AccountClosed] = []
+        for position, each in enumerate(deposits):
+            _start(self.RELEASE, "deposit_many", each.id, each.seconds)
+            if each.account == CLOSED_ACCOUNT:
+                results.append(AccountClosed(each.account))
+            else:
+                results.append(self.pay(each.id, each.account, position))
+        return results
 
     @zc.query
     def balance(self, id: int, account: int, seconds: float) -> int:
@@ -131,16 +153,17 @@ class Bank(zc.Replicated, refusals=AccountClosed):
         """Return the balance, and the ids of the payments in their order."""
         return self.read(account), self.payments_to(account)
 
-    def pay(self, id: int, account: int) -> int:
-        self.write(id, account, balance := self.read(account) + 1)
+    def pay(self, id: int, account: int, position: int = 0) -> int:
+        number = self.context.index * MAX_ITEMS + position
+        self.write(number, id, account, balance := self.read(account) + 1)
         if account == CLOSED_ACCOUNT:
-            raise AccountClosed
+            raise AccountClosed(account)
         return balance
 
     def read(self, account: int) -> int:
         raise NotImplementedError
 
-    def write(self, id: int, account: int, balance: int) -> None:
+    def write(self, number: int, id: int, account: int, balance: int) -> None:
         raise NotImplementedError
 
     def payments_to(self, account: int) -> list[int]:
@@ -165,9 +188,9 @@ class _FieldsBank(Bank):
     def read(self, account: int) -> int:
         return self.balances().get(account, 0)
 
-    def write(self, id: int, account: int, balance: int) -> None:
-        self.payments[self.context.index] = Payment(id, account)
-        assert list(self.by_account(account, reverse=True, limit=1)) == [self.context.index]
+    def write(self, number: int, id: int, account: int, balance: int) -> None:
+        self.payments[number] = Payment(id, account)
+        assert list(self.by_account(account, reverse=True, limit=1)) == [number]
         self.balances()[account] = balance
 
     def payments_to(self, account: int) -> list[int]:
@@ -184,8 +207,8 @@ class _DatabaseBank(Bank, ReplicatedDatabase):
         rows = self.db.execute(f"SELECT balance FROM balances{self.RELEASE.moves} WHERE account = ?", [account])
         return sum(balance for (balance,) in rows.fetchall())
 
-    def write(self, id: int, account: int, balance: int) -> None:
-        self.db.execute("INSERT INTO payments VALUES (?, ?, ?)", [self.context.index, id, account])
+    def write(self, number: int, id: int, account: int, balance: int) -> None:
+        self.db.execute("INSERT INTO payments VALUES (?, ?, ?)", [number, id, account])
         self.db.execute(f"REPLACE INTO balances{self.RELEASE.moves} VALUES (?, ?)", [account, balance])
 
     def payments_to(self, account: int) -> list[int]:

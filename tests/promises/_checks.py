@@ -132,8 +132,13 @@ def _effects(history: History) -> Iterator[Violation]:
         if balance != len(ids):
             yield Violation(2, "a balance is wrong", history.end, f"{balance} for {len(ids)} payments to {account}")
         calls = [history.calls[id - 1] for id in ids if id > 0]
-        for at in {each.at for each in calls if not is_client(each.at)}:
-            for earlier, later in pairwise(each for each in calls if each.at == at and each.outcome != "lost"):
+        # The items of a batcher are ordered only among themselves.
+        ordered = defaultdict[tuple[int, object], list[Call]](list)
+        for call in calls:
+            if not is_client(call.at) and call.outcome != "lost":
+                ordered[call.at, call.batcher].append(call)
+        for sequence in ordered.values():
+            for earlier, later in pairwise(sequence):
                 if later.id < earlier.id:
                     yield Violation(2, "a member's command overtakes an earlier one", earlier.ended, str(earlier))
     if payments[0] > history.end / SCHEDULE_SECONDS + 1:

@@ -23,6 +23,7 @@ class Call:
     :param extra: the arguments after ``seconds``.
     :param outcome: ``ok``, or the name of the error or of the bug; ``lost`` for any error in a process that is ending.
     :param is_in_doubt: whether the caller does not know if it has taken effect.
+    :param batcher: the ``Batcher`` through which it was made, if any.
     """
 
     id: int
@@ -39,6 +40,7 @@ class Call:
     is_in_doubt: bool = True
     balance: int = 0
     error: str = ""
+    batcher: object = None
 
     def __str__(self) -> str:
         call = f"{self.method} #{self.id} of {self.seconds:g} s at {caller_name(self.at)}, timeout {self.timeout:g}"

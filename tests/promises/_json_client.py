@@ -49,4 +49,6 @@ async def _result(sending: Awaitable[Any]) -> Any:
     try:
         return json.loads((await sending).body)
     except (DomainError, RequestRefused) as error:
-        raise (AccountClosed() if error.reason == AccountClosed.__name__ else for_python(error)) from None
+        if error.reason == AccountClosed.__name__:
+            raise AccountClosed(error.details["account"]) from None
+        raise for_python(error) from None

@@ -17,11 +17,11 @@ from ._checks import QUIET_SECONDS, check
 from ._cluster import Cluster, Setup
 from ._history import History
 from ._operations import Fault, Rollout, Transfer
-from ._traffic import BadInput, Bursts, Caller, Flood, LiveQueries, Orders, SlowCalls, Steady, spread
+from ._traffic import BadInput, Batches, Bursts, Caller, Flood, LiveQueries, Orders, SlowCalls, Steady, spread
 
 _BACKGROUND: Final = (Steady, LiveQueries)
 """These go on until all other activities of their episode have ended."""
-_OCCASIONAL: Final = (Bursts, Bursts, Flood, Flood, SlowCalls, BadInput, Orders, Orders, Transfer, Fault)
+_OCCASIONAL: Final = (Bursts, Bursts, Flood, Flood, SlowCalls, BadInput, Orders, Orders, Transfer, Fault, Batches)
 _DRAIN_SECONDS, _LONGEST_SECONDS = 600.0, 15_000.0
 _SHOWN_EVENTS: Final = 25
 

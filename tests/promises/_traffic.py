@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 import zlayer_consensus as zc
 from zlayer_consensus.errors import CallFailed, ConsensusError, IndeterminateError
 
-from ._application import ACCOUNTS, CLOSED_ACCOUNT, Bank, Form
+from ._application import ACCOUNTS, CLOSED_ACCOUNT, MAX_ITEMS, Bank, Deposit, Form
 from ._cluster import Cluster
 from ._history import CLIENT, JSON_CLIENT, QUERIES, Call, LiveQuery, Period, is_client, member_of, pinned_to
 from ._json_client import JsonClient
@@ -53,6 +53,7 @@ class Caller:
     def __init__(self, cluster: Cluster, random: Random, is_wanted: Callable[[], bool]) -> None:
         self.cluster, self.random, self.is_wanted = cluster, random, is_wanted
         self._clients: dict[int, Any] = {}
+        self._batchers: dict[tuple[object, float], zc.Batcher[Deposit, int]] = {}
 
     def choose(self, route: str = "") -> int:
         """Return who calls on a route, by default on any."""
@@ -76,6 +77,17 @@ class Caller:
         process = self.cluster.processes[at]
         is_running = process.was_ready and not process.is_stopping and self.cluster.is_running(process)
         return (process.node, lambda: process.is_stopping) if is_running else None
+
+    def _batcher(self, at: int, target: zc.Calls[Any, Any], timeout: float) -> zc.Batcher[Deposit, int]:
+        """Return the batcher of a program. That of a member pauses and ends with its process."""
+        if (target, timeout) not in self._batchers:
+            clock = self.cluster.clock if is_client(at) else self.cluster.processes[at].clock
+            self._batchers[target, timeout] = zc.Batcher(
+                lambda deposits: target.propose(Bank.deposit_many(deposits), timeout=timeout),
+                clock=clock,
+                max_items=MAX_ITEMS,
+            )
+        return self._batchers[target, timeout]
 
     def call(self, at: int, method: str, seconds: float, *extra: object, timeout: float = 10) -> Deferred[Call | None]:
         """Make a call, unless the program does not run. Fires with its record when it has ended."""
@@ -101,9 +113,14 @@ class Caller:
                 call.outcome, call.is_in_doubt, call.balance = "ok", False, result
             return call
 
-        send: Any = target.query if method in QUERIES else target.propose
-        arguments = [Form(seconds=0.0)] if method == "submit" else extra
-        sent: Deferred[int] = send(getattr(Bank, method)(call.id, account, seconds, *arguments), timeout=timeout)
+        if method == "deposit_many":
+            batcher = self._batcher(at, target, timeout)
+            call.batcher = batcher
+            sent = batcher(Deposit(call.id, account, seconds))
+        else:
+            send: Any = target.query if method in QUERIES else target.propose
+            arguments = [Form(seconds=0.0)] if method == "submit" else extra
+            sent = send(getattr(Bank, method)(call.id, account, seconds, *arguments), timeout=timeout)
         return sent.addTimeout(timeout + 30, cluster.clock).addBoth(ended)  # that of a dead process may never fire
 
 
@@ -153,6 +170,31 @@ class Bursts(NamedTuple):
         for _ in range(self.rounds):
             calls = [caller.call(at, self.method, self.seconds, timeout=self.timeout) for _ in range(self.size)]
             await gatherResults(calls)
+
+
+class Batches(NamedTuple):
+    """The callers of a program share a ``Batcher``. At each interval, ``size`` of them call, without waiting."""
+
+    route: str
+    size: int
+    rounds: int
+    interval: float
+    timeout: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        size = round(spread(random, 1, 600))
+        rounds = random.randint(1, min(50, _MOST_CALLS // 2 // size))
+        route = random.choice(("leader", "follower", "client", "pinned client"))
+        return cls(route, size, rounds, spread(random, 0.01, 1), _timeout(random))
+
+    async def run(self, caller: Caller) -> None:
+        at = caller.choose(self.route)
+        calls = []
+        for _ in range(self.rounds):
+            calls += [caller.call(at, "deposit_many", 0.0001, timeout=self.timeout) for _ in range(self.size)]
+            await caller.cluster.sleep(self.interval)
+        await gatherResults(calls)
 
 
 class Flood(NamedTuple):
