@@ -18,7 +18,7 @@ from twisted.web.server import Site
 import zlayer_consensus as zc
 from zlayer_consensus.network import StreamNetwork, raft_site
 
-from ._outstanding import COMMAND, Outstanding
+from ._outstanding import COMMAND, MAX_ITEMS, Outstanding
 
 
 @dataclass(frozen=True)
@@ -33,31 +33,56 @@ def apply(total: dict[str, int], add: Add) -> int:
     return total["count"]
 
 
+@dataclass(frozen=True)
+class AddMany:
+    items: list[Add]
+
+
+def apply_many(total: dict[str, int], command: AddMany) -> list[int]:
+    """Count each item of a packed command."""
+    return [apply(total, each) for each in command.items]
+
+
 async def main(reactor: Any, setup: str, directory: str, address: str, *others: str) -> None:
     """Run the node until standard input ends.
 
-    :param setup: ``http`` or ``stream``.
+    :param setup: ``http``, ``stream``, or ``packed`` for streams and a ``Batcher``.
     """
+    types: zc.RaftTypes[Any, Any]
+    function: Callable[..., Any]
+    if setup == "packed":
+        types = zc.declare_raft_types(AddMany, list[int])
+        function = apply_many
+    else:
+        types = zc.declare_raft_types(Add, int)
+        function = apply
+
     addresses = sorted([address, *others])
     node_id = addresses.index(address) + 1
     node = zc.ConsensusNode(
         node_id=node_id,
         peer_address=address,
-        types=zc.declare_raft_types(Add, int),
+        types=types,
         log_store=zc.FileLogStore(directory, node_id, reactor=reactor),
-        state_machine=zc.FileStateMachine(directory, {"count": 0, "length": 0}, apply, reactor=reactor),
-        network=StreamNetwork(reactor) if setup == "stream" else zc.HttpNetwork(reactor),
+        state_machine=zc.FileStateMachine(directory, {"count": 0, "length": 0}, function, reactor=reactor),
+        network=zc.HttpNetwork(reactor) if setup == "http" else StreamNetwork(reactor),
         clock=reactor,
     )
 
+    add: Callable[[Add], Deferred[int]]
+    if setup == "packed":
+        add = zc.Batcher(lambda items: node.propose(AddMany(items)), clock=reactor, max_items=MAX_ITEMS)
+    else:
+        add = node.propose
+
     # The members do not authenticate each other, because those of PySyncObj do not either.
     site: Site
-    if setup == "stream":
-        site = raft_site(node, reactor, insecure=True)
-    else:
+    if setup == "http":
         root = Resource()
         root.putChild(b"raft", zc.raft_service_resource(node, insecure=True))
         site = Site(root, parsePOSTFormSubmission=False)
+    else:
+        site = raft_site(node, reactor, insecure=True)
 
     host, port = address.split(":")
     reactor.listenTCP(int(port), site, interface=host)
@@ -70,7 +95,7 @@ async def main(reactor: Any, setup: str, directory: str, address: str, *others: 
         request = json.loads(line)
         response: object
         if request:
-            response = await _propose(node, *request)
+            response = await _propose(add, *request)
         elif not joining.called:
             response = "starting"
         else:
@@ -83,12 +108,12 @@ async def _join(node: zc.ConsensusNode[Any, Any], addresses: list[str]) -> None:
     await node.wait.ready()
 
 
-def _propose(node: zc.ConsensusNode[Any, Any], count: int, seconds: float) -> Deferred[dict[str, float]]:
-    """Keep ``count`` commands in flight; fires with the summary, or with the first failure."""
+def _propose(add: Callable[[Add], Deferred[int]], count: int, seconds: float) -> Deferred[dict[str, float]]:
+    """Keep ``count`` writes in flight; fires with the summary, or with the first failure."""
     done: Deferred[dict[str, float]] = Deferred()
 
     def propose(applied: Callable[[], None]) -> None:
-        _ = node.propose(Add(COMMAND)).addCallbacks(lambda _: applied(), done.errback)
+        _ = add(Add(COMMAND)).addCallbacks(lambda _: applied(), done.errback)
 
     Outstanding(propose, count, seconds, done.callback)
     return done

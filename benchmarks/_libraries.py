@@ -21,11 +21,15 @@ OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
 
 
 class Setup(NamedTuple):
-    """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk."""
+    """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk.
+
+    :param packs: whether it puts the writes of concurrent callers into one command.
+    """
 
     module: str
     settings: str
     syncs: bool
+    packs: bool = False
 
 
 SETUPS: Final = {
@@ -34,6 +38,8 @@ SETUPS: Final = {
     "PySyncObj, with its defaults": Setup("_pysyncobj", "defaults", syncs=False),
     "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),
     "PySyncObj, with its periods at 2 ms": Setup("_pysyncobj", "short-periods", syncs=False),
+    f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, packs=True),
+    "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, packs=True),
 }
 
 

@@ -7,9 +7,11 @@ from collections.abc import Callable
 
 from ._measure import summary
 
-__all__ = ["COMMAND", "Outstanding"]
+__all__ = ["COMMAND", "MAX_ITEMS", "Outstanding"]
 
 COMMAND = bytes(100)
+MAX_ITEMS = 256
+"""The most writes in a packed command, for each library. It is the default of ``Batcher``."""
 
 
 class Outstanding:

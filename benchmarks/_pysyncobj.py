@@ -5,15 +5,54 @@ from __future__ import annotations
 import importlib
 import json
 import sys
+from collections import deque
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
-from ._outstanding import COMMAND, Outstanding
+from ._outstanding import COMMAND, MAX_ITEMS, Outstanding
 
+_SHORT_PERIODS: Final[dict[str, object]] = {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002}
 _SETUPS: Final[dict[str, dict[str, object]]] = {
     "defaults": {},
     "unbatched": {"appendEntriesUseBatch": False},
-    "short-periods": {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002},
+    "short-periods": _SHORT_PERIODS,
+    "packed": _SHORT_PERIODS,
 }
+
+_Callback = Callable[[Any, int], None]
+"""Gets the result of a write, and PySyncObj's code for its error, or 0."""
+
+
+class _Packer:
+    """Packs writes as ``Batcher`` does: all that are waiting, up to ``MAX_ITEMS`` in a command, without a delay.
+
+    :param add_many: a replicated method that takes a list of writes, and returns a list of results.
+    """
+
+    def __init__(self, add_many: Callable[..., object]) -> None:
+        self._add_many = add_many
+        self._waiting: deque[tuple[bytes, _Callback]] = deque()
+
+    def add(self, command: bytes, callback: _Callback) -> None:
+        """Queue a write. Any thread may call this."""
+        self._waiting.append((command, callback))
+
+    def flush(self) -> None:
+        """Send the queued writes. Only PySyncObj's thread may call this."""
+        while self._waiting:
+            batch = [self._waiting.popleft() for _ in range(min(len(self._waiting), MAX_ITEMS))]
+            commands, callbacks = zip(*batch, strict=True)
+            self._add_many(list(commands), callback=partial(self._deliver, callbacks))
+
+    def _deliver(self, callbacks: tuple[_Callback, ...], results: Any, error: int) -> None:
+        if error:
+            results = [None] * len(callbacks)
+        for callback, result in zip(callbacks, results, strict=True):
+            callback(result, error)
+
+        # At the end of the tick, the next writes of these callers would be too late for it, and lose 2 ms.
+        self.flush()
 
 
 def main(setup: str, journal: str, address: str, *others: str) -> None:
@@ -30,11 +69,25 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
 
         @library.replicated  # type: ignore[untyped-decorator]
         def add(self, command: bytes) -> int:
+            return self._count(command)
+
+        @library.replicated  # type: ignore[untyped-decorator]
+        def add_many(self, commands: list[bytes]) -> list[int]:
+            return [self._count(each) for each in commands]
+
+        def _count(self, command: bytes) -> int:
             self.count += 1
             self.length += len(command)
             return self.count
 
     total = Total()
+    if setup == "packed":
+        packer = _Packer(total.add_many)
+        total.addOnTickCallback(packer.flush)
+        add = packer.add
+    else:
+        add = total.add
+
     errors: list[int] = []
 
     def respond(response: Any) -> None:
@@ -48,7 +101,7 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
             else:
                 applied()
 
-        total.add(COMMAND, callback=callback)
+        add(COMMAND, callback=callback)
 
     def role() -> str:
         # Without a connection between the followers, a failover would include the time until they try again.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -60,16 +61,9 @@ def _find(results: Mapping[str, Any], part: str, cluster: str = "", **values: ob
 
 
 def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
-    rows = [_find(results, "libraries", name) for name in SETUPS]
+    _find(results, "libraries", "PySyncObj")  # without it, there is nothing to compare
+    rows: list[Row] = results["libraries"]["rows"]
 
-    # The rows name classes, a function and a setting, which the README shows as code.
-    code = r"\b(\w+Network|Site|raft_site|\w+=\w+)\b"
-    columns = [
-        [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
-        [row["syncs"] for row in rows],
-        *(_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
-        _cells([[row["failover_s"] for row in rows]], min),
-    ]
     headings = [
         "A state machine on three processes, with the callers at the leader",
         "Syncs to disk",
@@ -77,7 +71,24 @@ def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
         *(f"{count:,}" for count in LIBRARY_CALLERS[1:]),
         "Seconds until a write after `kill -9`",
     ]
-    return [headings, ["---"] * len(headings), *(list(line) for line in zip(*columns, strict=True))]
+    lines = [headings, ["---"] * len(headings)]
+
+    # The rows that pack compete only with each other, and so do the others.
+    for _, group in groupby(rows, lambda row: SETUPS[row["cluster"]].packs):
+        lines += _lines_of_libraries(list(group))
+    return lines
+
+
+def _lines_of_libraries(rows: Sequence[Row]) -> list[list[str]]:
+    # The rows name classes, a function and a setting, which the README shows as code.
+    code = r"\b(\w+Network|Site|Batcher|raft_site|\w+=\w+)\b"
+    columns = [
+        [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
+        [row["syncs"] for row in rows],
+        *(_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
+        _cells([[row["failover_s"] for row in rows]], min),
+    ]
+    return [list(line) for line in zip(*columns, strict=True)]
 
 
 def _beside_services(results: Mapping[str, Any]) -> list[list[str]]:

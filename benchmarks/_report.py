@@ -65,7 +65,7 @@ _COSTS: Final = (
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
     "libraries": (
-        Column("library", "cluster", 45),
+        Column("library", "cluster", 46),
         Column("syncs", "syncs", 5),
         *(Column(f"{thousands(count)} at a time", f"per_second_{count}") for count in LIBRARY_CALLERS),
         Column("after kill -9 (s)", "failover_s"),
