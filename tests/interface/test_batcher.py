@@ -68,7 +68,7 @@ def check_command(_registry: Registry, command: Register, _quota_bytes: int) -> 
 APPLICATION = zc.Application(
     lambda: zc.FunctionStateMachine(Registry(), apply),
     name="registry",
-    types=zc.declare_raft_types(Register, client_commands=Register),
+    types=zc.declare_raft_types(Register, client_commands=Register, refusals=Forbidden),
     check_command=check_command,
 )
 
