@@ -679,4 +679,5 @@ class DeferredTests(SynchronousTestCase):
     def test_deferred_has_none_of_the_attributes_that_our_subclasses_add(self) -> None:
         """These are the likeliest collisions; see ``node/_reads/_read_index.py`` and ``network/_stream/_client.py``."""
         ours = {"action", "deadline", "expire", "fail", "function", "name", "progress", "seconds", "size", "timeout"}
+        ours |= {"_work", "_end_work", "_work_ended"}  # of ``_util/deferreds.py``
         self.assertEqual(ours & set(dir(Deferred())), set())

@@ -4,6 +4,7 @@
 - ``addresses``, ``node_ids``, ``text``, ``variables``: names and texts.
 - ``descriptors``, ``sockets``, ``sync``, ``threads``: the operating system.
 - ``own_context``: context variables for the application's functions.
+- ``deferreds``: Deferreds that the application may fire itself.
 - ``no_reactor``: runs their coroutines in a tool that has no reactor.
 - ``ordered_map``: sorted keys, for the store and for indexes.
 - ``exports``, ``functions``, ``version``: lazy imports, checks of an application's functions, and our version.

@@ -11,6 +11,7 @@ from twisted.web.iweb import IAgent
 
 from .._calls.application import Calls
 from .._encoding.raft_types import Request, Response
+from .._util.deferreds import for_caller
 from .._util.functions import with_fields_of
 from ._application_calls import ApplicationCalls, described
 from ._cluster import ClusterClient
@@ -72,5 +73,6 @@ class ApplicationClient(ClusterClient, Calls[Request, Response]):
         client._calls = ApplicationCalls(client._cluster, self._described)
         return client
 
+    @for_caller
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
         return Deferred.fromCoroutine(getattr(self._calls, name)(*args, **kwargs))

@@ -12,6 +12,7 @@ from twisted.web.iweb import IAgent
 
 from .._calls.members import MemberCalls
 from .._util.clock import monotonic
+from .._util.deferreds import for_caller
 from ..status import LogPosition
 from ._cluster_calls import ClusterCalls
 from ._drivers._deferreds import ReactorThread, deferred_method
@@ -95,6 +96,7 @@ class ClusterClient(MemberCalls):
         """
         return self._administer("snapshot", node_id, timeout=timeout)
 
+    @for_caller
     def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Deferred[Any]:
         return Deferred.fromCoroutine(getattr(self._cluster, name)(*args, **kwargs))
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from twisted.internet.defer import Deferred, DeferredLock
 
+from .._util.deferreds import for_caller
 from ..errors import DomainError
 from ..node import Change, SnapshotRestored
 from ._model import MAX_RESULT_BYTES, Changes, Event, KeyValue, Watch, bounds, prefix_end
@@ -205,6 +206,7 @@ class Watcher:
         seen = self._watches.seen
         return seen if self._position is None and self._start <= seen + 1 and not self._is_closed else None
 
+    @for_caller
     def read(self) -> Deferred[Changes]:
         """Wait for the next events, or until progress is to be reported. Call it again only after it has fired.
 
@@ -219,6 +221,7 @@ class Watcher:
         """
         return self._start_reading(None, nullcontext())
 
+    @for_caller
     def forward(self, send: Callable[[Changes], Awaitable[object]], lock: DeferredLock) -> Deferred[Any]:
         """Pass each result of :meth:`read` to a function, and wait for that, until there is an error.
 

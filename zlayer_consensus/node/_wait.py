@@ -10,6 +10,7 @@ from twisted.internet.error import TimeoutError as DeferredTimeout
 from twisted.python.failure import Failure
 
 from .._calls.timeouts import check_timeout
+from .._util.deferreds import for_caller
 from ..errors import ConsensusError, DeadlineExceeded, MemberUnfit
 from ..status import Status
 from ._base._observers import Observers
@@ -52,6 +53,7 @@ class Wait:
         self._observers = observers
         self._clock = clock
 
+    @for_caller
     def metrics(
         self, predicate: Callable[[Status], bool], *, timeout: float | None = None, what: str = "a condition"
     ) -> Deferred[Status]:

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from twisted.internet.defer import CancelledError, Deferred, ensureDeferred, succeed
 from twisted.internet.interfaces import IReactorFromThreads
 
+from ..._util.deferreds import for_caller
 from ..._util.functions import named_like
 from ...errors import ConsensusError
 
@@ -23,6 +24,7 @@ def deferred_method(
 ) -> Callable[Concatenate[Any, _P], Deferred[_T]]:
     """Return a method for a Twisted client, which awaits a method of the client's attribute ``part``."""
 
+    @for_caller
     def method(self: Any, /, *args: Any, **kwargs: Any) -> Deferred[_T]:
         return Deferred.fromCoroutine(original(getattr(self, part), *args, **kwargs))
 
@@ -58,6 +60,7 @@ class EndSignal:
             self._callbacks[key] = callback
         return lambda: self._callbacks.pop(key, None)
 
+    @for_caller
     def wait(self) -> Deferred[ConsensusError | None]:
         """Return a new Deferred that fires with :attr:`error` at the end."""
         if self.has_happened:

@@ -10,6 +10,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 
 from ..._util.clock import monotonic
+from ..._util.deferreds import for_caller
 from ...client import deferred_method
 from .._model import (
     Command,
@@ -76,6 +77,7 @@ class BaseKeyValueClient(ABC):
     async def _disconnect(self) -> None:
         """Fail the calls of the other primitives that are in progress, and free all resources. Idempotent."""
 
+    @for_caller
     def close(self) -> Deferred[None]:
         """End all calls, watches, leases and locks, and close all connections.
 
@@ -141,6 +143,7 @@ class BaseKeyValueClient(ABC):
         self, command: Grant | KeepAlive | TimeToLive, *, timeout: float | None = None
     ) -> Deferred[LeaseResult]: ...
 
+    @for_caller
     def execute(self, command: Command, *, timeout: float | None = None) -> Deferred[Any]:
         """Execute ``command``, a request of :mod:`zlayer_consensus.kv` with all its options, and return its result.
 

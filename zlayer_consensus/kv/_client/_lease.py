@@ -11,6 +11,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from ..._calls.retries import SILENCE_TIMEOUT, retry_delays
+from ..._util.deferreds import for_caller
 from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, LeaseLost
 from .._model import MAX_TTL, MIN_TTL, Grant, KeepAlive, LeaseResult
@@ -79,6 +80,7 @@ class Lease:
         """Whether the lease is granted, and neither lost nor revoked. This reads the clock, and needs no timer."""
         return self.remaining > 0
 
+    @for_caller
     def grant(self, *, timeout: float | None = None) -> Deferred[Self]:
         """Create the lease, and start to renew it.
 
@@ -101,6 +103,7 @@ class Lease:
 
         return Deferred.fromCoroutine(run())
 
+    @for_caller
     def revoke(self) -> Deferred[int | None]:
         """End the lease, and delete its keys. From this call on, it is not alive.
 

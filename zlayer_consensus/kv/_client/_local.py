@@ -12,6 +12,7 @@ from ..._access.rights import ANYBODY
 from ..._calls.local_retries import ClockTiming, retry
 from ..._calls.retries import retry_delays
 from ..._calls.waiting import Slots, reply_margin
+from ..._util.deferreds import for_caller
 from ...client import EndSignal
 from ...errors import ClientClosed, OutcomeUnknown, Overloaded
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
@@ -48,6 +49,7 @@ class LocalClient(BaseKeyValueClient):
         self._stopped = node.when_stopped()
         _ = self._stopped.addCallbacks(self._node_stopped, lambda _: None)
 
+    @for_caller
     def leases(self, *, timeout: float | None = None) -> Deferred[list[int]]:
         """Return the ids of all leases, in ascending order. The read is linearizable.
 

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 
 from ..._calls.iterators import raises_if_resumed
 from ..._calls.timeouts import check_timeout
+from ..._util.deferreds import for_caller
 from ...client import EndSignal
 from ...errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
 from .._model import (
@@ -144,6 +145,7 @@ class Lock:
         """
         return Compare(self.key, Target.CREATE_REVISION, Comparison.EQUAL, self.token)
 
+    @for_caller
     def acquire(self) -> Deferred[Self]:
         """Wait for the lock. If this fails or is cancelled, the contender leaves the queue.
 
@@ -158,6 +160,7 @@ class Lock:
         self._is_used = True
         return Deferred.fromCoroutine(self._acquire())
 
+    @for_caller
     def release(self) -> Deferred[None]:
         """Release the lock, or cancel :meth:`acquire`. From this call on, it is not held.
 
@@ -175,6 +178,7 @@ class Lock:
         self._ended.happen()
         return revoking.addCallback(revoked)
 
+    @for_caller
     def run(self, work: Callable[[Self], Awaitable[_T]]) -> Deferred[_T]:
         """Acquire the lock unless that is done, run ``work(lock)``, and release the lock; return the work's result.
 
@@ -353,6 +357,7 @@ class Election:
             _ = earlier.release()
         return lock.acquire()
 
+    @for_caller
     def proclaim(self, value: bytes | str, *, timeout: float | None = None) -> Deferred[None]:
         """Change the leader's ``value``, without another election.
 
@@ -375,6 +380,7 @@ class Election:
         """Give up the leadership or the campaign, if there is one. This never fails."""
         return succeed(None) if self._lock is None else self._lock.release()
 
+    @for_caller
     def leader(self, *, timeout: float | None = None) -> Deferred[KeyValue | None]:
         """Return the leader's key, or None if nobody leads. Its ``create_revision`` is the leader's fencing token.
 

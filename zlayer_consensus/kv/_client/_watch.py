@@ -12,6 +12,7 @@ from twisted.python.failure import Failure
 
 from ..._calls.iterators import raises_if_resumed
 from ..._calls.timeouts import check_timeout
+from ..._util.deferreds import for_caller
 from ...client import EndSignal
 from ...errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
@@ -57,6 +58,7 @@ class WatchStream:
         """All events up to this revision have been delivered. A later watch can start at the next one."""
         return (self._events[0].kv.mod_revision if self._events else max(self._next, 1)) - 1
 
+    @for_caller
     def start(self) -> Deferred[Self]:
         """Start the watch. Without a start revision, it reports exactly the changes after some moment of this call.
 
@@ -77,6 +79,7 @@ class WatchStream:
 
         return Deferred.fromCoroutine(self._closed.interrupt(run()))
 
+    @for_caller
     def read(self, *, timeout: float | None = None) -> Deferred[tuple[Event, ...]]:
         """Wait for the next events: all those of one or more revisions. After :meth:`close`, there are none.
 

@@ -14,7 +14,8 @@ from .._execution._proposal import Applied, Proposal, ProposalCounts, ProposalRe
 class SingleCall:
     """Makes one proposal, and passes its outcome to a Deferred.
 
-    ``deferred`` fires with the outcome. Cancelling it ends the wait, and does not undo the proposal.
+    ``deferred`` fires with the outcome. If the caller cancels or fires it, that ends the wait, and does not undo the
+    proposal.
 
     :param timeout: seconds.
     :param is_counted: whether a failure counts in the node's metrics.
@@ -28,7 +29,8 @@ class SingleCall:
         self._counts = counts
         self._is_counted = is_counted
         self.proposal = Proposal(request, self, node.clock.seconds(), timeout, counts)
-        self.deferred: Deferred[Any] = Deferred(self._cancel)
+        self.deferred: Deferred[Any] = Deferred()
+        _ = self.deferred.addBoth(self._fired)
 
     def proposal_succeeded(self, proposal: Proposal, index: int, result: Any) -> None:
         """Fire the Deferred with the result."""
@@ -50,5 +52,7 @@ class SingleCall:
         self.proposal.abandon()
         self.deferred.errback(error)
 
-    def _cancel(self, _deferred: Deferred[Any]) -> None:
-        self.proposal.abandon()
+    def _fired(self, result: Any) -> Any:
+        if not self.proposal.called:  # the caller has cancelled or fired the Deferred
+            self.proposal.abandon()
+        return result
