@@ -396,7 +396,7 @@ RAISING = {
     "self.at[NOON] = NOON.replace(tzinfo=None, fold=1)": "needs an offset from UTC",
     "self.x['c'].n = -1": "x['c']: the constructor of Checked raised ValueError: negative",
     "self.x['d'].n = 3": "x['d'].square: it is not saved",
-    "self.x['h'].hits += 1": "x['h'].hits: 1 would come back as 0",
+    "self.x['h'].hits += 1": "x['h'].hits: it has init=False",
     "self.anything = x = []; x.append(x)": "or in itself",
     "KEPT[:] = [self.d] ;; KEPT[0]['z'] = Item()": "valid only during the call",
     "KEPT[:] = [iter(self.ns)] ;; next(KEPT[0])": "valid only during the call",

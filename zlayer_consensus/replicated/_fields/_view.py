@@ -34,9 +34,10 @@ _PROXIES: Final[dict[type, type[Collection]]] = {
     list: ListField,
     deque: DequeField,
 }
-_WANTS_REAL: Final = re.compile(r"\b(List|Set|Deque)Field\b|of type list is not JSON")
-"""In the text of a ``TypeError`` from code that accepts only a real list, set or deque, as ``heapq`` does."""
+_REAL_ON_DEMAND: Final = (list, set, deque)
+"""The collections that a call gets as real ones when it runs again. Some code, such as ``heapq``, takes no proxy."""
 _NAMES_PROXY: Final = re.compile(r"(Dict|Counter|List|Set|Deque)Field\b|of type (dict|Counter) is not|marshal")
+"""In the text of an error that a proxy has probably caused. It only decides whether advice is added."""
 _NOTHING: Final = Store()
 """For a view that has ended, so that it does not keep a former state in memory."""
 
@@ -75,7 +76,7 @@ class Access:
     def run(self, store: Store, function: Callable[[View], T], *, only_once: bool = False) -> T:
         """Call a function with a view, which ends with it. The store is not changed.
 
-        If it fails because some code accepts only a real list, set or deque, it is called again with real ones. If it
+        If it has used a list, a set or a deque, and fails with ``TypeError``, it is called again with real ones. If it
         has caught the exception of an inner command, it is called again while those are watched. Both would be too
         slow for every call.
 
@@ -83,12 +84,13 @@ class Access:
         """
         has_real_ones = is_watched = only_once
         while True:
+            view = View(self, store, _REAL_ON_DEMAND if has_real_ones else (), is_watched)
             try:
-                return self._run(View(self, store, (list, set, deque) if has_real_ones else (), is_watched), function)
+                return self._run(view, function)
             except _NotWatched:
                 is_watched = True
-            except TypeError as error:
-                if has_real_ones or not _WANTS_REAL.search(_text_of(error)):
+            except TypeError:
+                if has_real_ones or not view.has_used(_REAL_ON_DEMAND):
                     raise
                 has_real_ones = True
 
@@ -174,6 +176,10 @@ class View:
     def watch(self, arguments: object) -> AbstractContextManager[Callable[[], bool]]:
         """See :meth:`Workspace.watch`."""
         return Watch(self._uses, self._count_writes, arguments) if self._is_watched else nullcontext(self._ask_to_watch)
+
+    def has_used(self, kinds: tuple[type, ...]) -> bool:
+        """Return whether the call has used a field that is one of these collections."""
+        return any(self._access.codecs[name].kind in kinds for name in self._proxies)
 
     def _count_writes(self) -> int:
         return self._uses.assignments + sum(each._resizes for each in self._proxies.values())
