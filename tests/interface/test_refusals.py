@@ -230,6 +230,22 @@ def test_refusal_is_the_same_in_json_whether_or_not_it_is_declared(refusals: Any
             assert error["attributes"] == {"item": "pear"}
 
 
+def test_refusal_of_a_previous_application_has_the_class_that_the_new_one_declares() -> None:
+    old_kind = make_dataclass("Replaced", [("item", str), ("shelf", int)], bases=(zc.DomainError,))
+
+    def refuse(state: dict[str, int], call: object) -> None:
+        raise old_kind("pear", 4)
+
+    old = shop(old_kind).replace(state=lambda: zc.FunctionStateMachine({}, refuse), query=refuse)
+    new = SHOP.replace(version=2, previous=old, migrate=lambda state, context: state)
+    with Cluster(old) as cluster:
+        cluster.wait_for_leader()
+        cluster.restart(1, new)
+        node = cluster.at(1)
+        for call, value in ((node.propose, Buy("message")), (node.query, Ask("message"))):
+            assert refusal_of(partial(call, value)) == Replaced("pear")
+
+
 def test_class_with_the_same_name_in_another_application_does_not_matter() -> None:
     other = zc.declare_raft_types(refusals=Orders.Closed)
     assert type(other.own_refusal(zc.DomainError("Closed"))) is Orders.Closed
