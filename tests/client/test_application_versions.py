@@ -69,9 +69,20 @@ def test_older_client_ignores_new_fields_of_a_result() -> None:
 def test_newer_client_is_refused_only_if_it_sets_an_unknown_field() -> None:
     with served(OLD.application) as address:
         for value in (NEW.Add(new=True), NEW.Get(new=True)):
-            with pytest.raises(zc.ConversionError, match="unknown field 'new'"):
+            with pytest.raises(CommandTooNew, match=r"has version 1 of the application.*unknown field 'new'"):
                 call(address, NEW, value)
         assert call(address, NEW, NEW.Add()).count == call(address, NEW, NEW.Get()).count == 1
+
+
+def test_live_query_of_a_newer_client_is_too_new_if_it_sets_an_unknown_field() -> None:
+    with Cluster(OLD.application) as cluster, pytest.raises(CommandTooNew, match="unknown field 'new'"):
+        cluster.client(NEW.application).wait_until(NEW.Get(new=True))
+
+
+def test_unknown_field_is_a_mistake_of_a_client_whose_version_is_not_higher() -> None:
+    cluster: Cluster = Cluster(OLD.application.replace(version=2))
+    with cluster, pytest.raises(zc.ConversionError, match="unknown field 'new'"):
+        cluster.client(NEW.application).propose(NEW.Add(new=True))
 
 
 @pytest.mark.slow

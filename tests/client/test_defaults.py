@@ -14,7 +14,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
-from zlayer_consensus.errors import ProposalTooLarge
+from zlayer_consensus.errors import CommandTooNew, ProposalTooLarge
 from zlayer_consensus.testing import Cluster
 
 COMMAND: Any = zc.Command
@@ -120,7 +120,7 @@ def test_member_ignores_only_the_fields_that_it_lacks_and_that_have_their_defaul
         assert client.propose(NEW_USD.Pay(prices=prices)) == NEW_USD.Receipt(1, "USD USD USD", "EUR")
         assert client.query(NEW_USD.Echo(prices=prices)) == NEW_USD.Receipt(1, "USD USD USD", "EUR")
 
-        with pytest.raises(zc.ConversionError, match="unknown field 'tip'"):
+        with pytest.raises(CommandTooNew, match="unknown field 'tip'"):
             client.propose(NEW_USD.Pay(tip=1))
         assert client.query(NEW_USD.Echo()).number == 1
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from copy import copy
 from functools import partial
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Self, TypeVar
 
 from .._encoding.raft_types import Request, Response
@@ -106,7 +105,6 @@ class BaseApplicationClient(PerProcess[ApplicationCalls], Generic[Request, Respo
         :param timeout: the default timeout of each call, in seconds.
         :raises ValueError: if an address, the cluster's id or the token is invalid.
         """
-        whole = described(application)
-        description: Any = SimpleNamespace(name=whole.name, types=whole.types)  # its functions may not be picklable
+        description = described(application)
         settings = complete_settings(addresses, discover, cluster_id, tls, token)
         super().__init__(partial(ApplicationCalls, application=description), settings, timeout)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from .._calls.timeouts import WAITING_FOR_STATE, check_timeout, true_at_once
-from .._encoding.raft_types import Description, Query, RaftTypes, description_of
+from .._encoding.raft_types import Query, RaftTypes, description_of
 from ..errors import (
     DeadlineExceeded,
     DomainError,
@@ -22,13 +22,24 @@ from ._live_queries import LiveQueries
 _T = TypeVar("_T")
 
 
+class CalledApplication(NamedTuple):
+    """What a client needs of an application. Unlike the application's functions, it can be pickled.
+
+    :param version: 1 for a class, which has no versions.
+    """
+
+    name: str
+    types: RaftTypes
+    version: int
+
+
 class ApplicationCalls:
     """Converts calls, results and refusals. :class:`zlayer_consensus.Calls` describes the methods."""
 
-    def __init__(self, cluster: ClusterCalls, application: Description) -> None:
+    def __init__(self, cluster: ClusterCalls, application: CalledApplication) -> None:
         self._cluster = cluster
         self._types = application.types
-        self._calls = Calls(cluster.connection, application.name)
+        self._calls = Calls(cluster.connection, application.name, application.version)
         self._live = LiveQueries(cluster.connection, self._calls)
 
     async def propose(self, command: Any, timeout: float | None) -> Any:
@@ -93,12 +104,15 @@ class ApplicationCalls:
             raise own from own.__cause__
 
 
-def described(application: Any) -> Description:
-    """Return the name and the types of a class or an ``Application``, without importing the node for a class.
+def described(application: Any) -> CalledApplication:
+    """Return what a client needs of a class or an ``Application``, without importing the node for a class.
 
     :raises TypeError: if it is neither.
     """
-    found = description_of(application) or application
-    if not isinstance(getattr(found, "types", None), RaftTypes):
+    of_class = description_of(application)
+    if of_class is not None:
+        return CalledApplication(of_class.name, of_class.types, version=1)
+
+    if not isinstance(getattr(application, "types", None), RaftTypes):
         raise TypeError(f"a client needs a subclass of Replicated, or an Application, not {application!r}")
-    return cast("Description", found)
+    return CalledApplication(application.name, application.types, application.version)

@@ -21,6 +21,7 @@ from ...._encoding.calls import (
     NODE_HEADER,
     PART,
     RESULT,
+    VERSION_HEADER,
     WAIT_HEADER,
     WAIT_SECONDS,
     Call,
@@ -43,7 +44,15 @@ from ...._http import (
     header_lines,
     text_of,
 )
-from ....errors import ConversionError, DomainError, InternalError, Overloaded, RequestRefused, ResultUnavailable
+from ....errors import (
+    CommandTooNew,
+    ConversionError,
+    DomainError,
+    InternalError,
+    Overloaded,
+    RequestRefused,
+    ResultUnavailable,
+)
 from ....node import Applied, ConsensusNode
 from .._web._errors import ErrorResponses
 from .._web._streams import Streams
@@ -57,6 +66,7 @@ _FRAME_SECONDS: Final = 0.01
 _ALIVE_SECONDS: Final = 1.0
 """Seconds between the empty frames that tell a client that its queries are still running."""
 _WAIT_HEADER: Final = WAIT_HEADER.lower().encode()
+_VERSION_HEADER: Final = VERSION_HEADER.lower().encode()
 _LABELS: Final = {CallKind.COMMAND: "propose", CallKind.WATCH: "wait"}
 
 CALLS: Final = Policy(
@@ -130,6 +140,7 @@ class CallsApi:
     ) -> None:
         self._node = node
         self._name = handler.name
+        self._version = node.metrics().application_version
         self._handlers = {handler.name.encode(): handler, b"*": handler, ANY_IN_JSON.encode(): json_handler}
         self._streams = streams
         self._errors = errors
@@ -291,6 +302,12 @@ class CallsApi:
             await self._budget.wait(client.name)
 
     def _encode_error(self, request: HttpRequest, error: Any) -> tuple[int, bytes]:
+        is_unreadable_call = isinstance(error, ConversionError) and error.what in ("command", "query")
+        if is_unreadable_call and _client_version(request) > self._version:
+            # The client's own types have accepted the call, so it can succeed once this member is upgraded.
+            detail = f"node {self._node.node_id} has version {self._version} of the application, which refuses it"
+            error = CommandTooNew(f"{detail}: {error.problem}")
+
         described = self._errors.describe(error, request.head)
         code = described.code
         attributes = described.attributes
@@ -310,6 +327,14 @@ def _too_large(reply: Reply) -> Exception:
     if reply.log_index:
         return ResultUnavailable(reply.log_index, problem)
     return ConversionError("result", "declared", problem)
+
+
+def _client_version(request: HttpRequest) -> int:
+    """Return the version of the client's application. It only selects an error, so an invalid header is ignored."""
+    header = request.head.header(_VERSION_HEADER) or b""
+    if not header.isdigit() or len(header) > 10:
+        return 1
+    return int(header)
 
 
 def _longest_wait_ms(header: bytes | None) -> int:
