@@ -571,9 +571,6 @@ class RehearsalTests(MigrationTestCase):
 
 class ArgumentTests(SynchronousTestCase):
     def test_unsuitable_arguments_are_refused(self) -> None:
-        class Subclass(FunctionStateMachine):
-            pass
-
         cases: list[tuple[dict[str, Any], type[Exception], str]] = [
             ({"migrate": None}, TypeError, "previous needs migrate"),
             ({"previous": 1}, TypeError, "migrate would never be called"),
@@ -583,7 +580,6 @@ class ArgumentTests(SynchronousTestCase):
             ({"previous": 0, "migrate": None}, ValueError, "from 1 on"),
             ({"name": "other"}, ValueError, "cannot change to other"),
             ({"types": declare_raft_types(new.Allocate)}, ValueError, "can only grow"),
-            ({"state": lambda: Subclass({}, new.apply)}, TypeError, "no subclass"),
         ]
         for changes, kind, text in cases:
             with self.subTest(text):

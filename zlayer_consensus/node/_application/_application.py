@@ -221,12 +221,13 @@ class Application(Generic[Request, Response, State]):
 
         :meta private:
         """
-        self._stages: list[Stage] = []
-        """The chain of the previous applications, and then this one; empty if there is no previous one."""
         if self.previous is not None:
             _check_previous(self.previous, self)
-            earlier = self.previous._stages or [self.previous._as_stage()]
-            self._stages = [*earlier, self._as_stage()]
+
+    def _make_stages(self) -> list[Stage]:
+        """Call the factory of each previous application, the oldest first, and then that of this one."""
+        earlier = [] if self.previous is None else self.previous._make_stages()
+        return [*earlier, self._as_stage()]
 
     def _as_stage(self) -> Stage:
         machine = self._make()
@@ -252,9 +253,10 @@ class Application(Generic[Request, Response, State]):
         """Return a new state machine in the initial state.
 
         :raises TypeError: if it is no ``IStateMachine``, or does not implement exactly the interfaces that it declares.
+            With ``previous``, also if one of the machines is not exactly a ``FunctionStateMachine``.
         """
-        if self._stages:
-            return MigratingMachine(self._stages)
+        if self.previous is not None:
+            return MigratingMachine(self._make_stages())
         return verify_machine(self._make())
 
 

@@ -29,6 +29,7 @@ class IMigrates(IStateVersions):
     """
 
     own: FunctionStateMachine = Attribute("The machine of the newest application, only for describing it.")
+    previous: FunctionStateMachine = Attribute("A machine of its previous application, only for describing that.")
     types: RaftTypes = Attribute("The types of the application that runs now, which ``apply`` takes and returns.")
 
     def restore_version(version: int, chunks: AsyncIterator[bytes]) -> Awaitable[None]:
@@ -56,7 +57,8 @@ class MigratingMachine(FunctionStateMachine):
     """Passes every call on to the machine for the cluster's version.
 
     Each change of the stage creates a new machine. So the former state is freed, and a snapshot or a digest that is
-    under way keeps the codec with which it has started.
+    under way keeps the codec with which it has started. That machine is made from the stage's template, so that no
+    factory of the application runs while an entry is applied.
 
     :param stages: the oldest first. Each has a higher version than the one before.
     """
@@ -79,6 +81,14 @@ class MigratingMachine(FunctionStateMachine):
         self._machine.state = None  # free it now: a machine with timers refers to itself
         self._stage = stage
         self._machine = machine
+
+    @property
+    def previous(self) -> FunctionStateMachine:
+        """See :class:`IMigrates`."""
+        earlier = self._stages[:-1]
+        if len(earlier) == 1:
+            return earlier[0].template
+        return MigratingMachine(earlier)
 
     @property
     def types(self) -> RaftTypes:

@@ -22,7 +22,7 @@ CheckFunction: TypeAlias = Callable[[Any, Any, int], None]
 class Stage(NamedTuple):
     """The parts of an ``Application`` that depend on the type of its state.
 
-    :param template: a machine that stays in its initial state. The others are made from it.
+    :param template: a machine that stays in its initial state. The others of the same node are made from it.
     """
 
     version: int
