@@ -15,7 +15,8 @@ class CommandApplied(Generic[Request, Response]):
 
     :param index: the index of the command's entry in the log.
     :param command: the call, or the object that ``apply`` received. A call that this member's release of a class does
-        not know has only ``name`` and ``arguments``; these and the result are then plain values.
+        not know has only ``name`` and ``arguments``; these and the result are then plain values. While a ``previous``
+        application runs, the command, the result and the error have its classes.
     :param result: what it returned; None if there is an error.
     :param error: the error with which it was refused, ``CallFailed`` after a bug in a class, or None.
     """
