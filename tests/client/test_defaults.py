@@ -150,7 +150,8 @@ def test_result_through_a_follower_has_the_default_of_the_member_that_computed_i
     other_pay = declare("Pay", base=COMMAND[USD.Receipt])
 
     def shop(command: Any, receipt: Any) -> Any:
-        return function_application([], lambda *_: receipt(1, "cash", "EUR"), types=zc.declare_raft_types(command))
+        types = zc.declare_raft_types(command)
+        return function_application([], lambda state, command: receipt(1, "cash", "EUR"), types=types)
 
     with Cluster(shop(pay, EUR.Receipt)) as cluster:
         follower = cluster.wait_for_leader() % 3 + 1
