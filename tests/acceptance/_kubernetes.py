@@ -69,6 +69,8 @@ class Kubernetes:
     def _kubectl(self, arguments: list[str]) -> Sequence[str]:
         """Execute a call of ``kubectl``; return the command that the shell has to run for it."""
         match arguments:
+            case ["exec", "service/zconsensus", "--", *command]:
+                return self.pods[max(self.pods, key=self._is_ready)].command_inside(*command)
             case ["exec", name, "--", *command] | ["exec", "-i", name, "--", *command]:
                 return self.pods[name].command_inside(*command)
             case ["create", "secret", "generic", name, option]:
@@ -113,6 +115,13 @@ class Kubernetes:
         ports, get = {port["name"]: port["containerPort"] for port in container["ports"]}, container[kind]["httpGet"]
         url = f"{get['scheme'].lower()}://{self.pods[name].address}:{ports[get['port']]}{get['path']}"
         urllib.request.urlopen(url, timeout=WAIT_TIMEOUT, context=ssl._create_unverified_context()).close()
+
+    def _is_ready(self, name: str) -> bool:
+        try:
+            self.probe(name, "readinessProbe")
+        except OSError:
+            return False
+        return True
 
     def wait_for(self, kind: str) -> None:
         """Wait until each pod has passed a probe."""

@@ -153,7 +153,7 @@ class Site:
     def check(self, voters: int) -> None:
         """Wait until the cluster is healthy, with just these voters, and use every pod."""
         self.cluster.wait_for("readinessProbe")
-        until(lambda: self.cluster.shell("kubectl exec zconsensus-0 -- zconsensus status --wait"))
+        until(lambda: self.cluster.shell("kubectl exec service/zconsensus -- zconsensus status --wait"))
 
         def roles() -> list[str]:
             members = json.loads(fetch(self.cluster.pods["zconsensus-0"], "/v1/members", "operator"))["members"]

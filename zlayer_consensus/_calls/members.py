@@ -130,7 +130,8 @@ class MemberCalls:
     def transfer_leadership(self, member: int | str | None = None, *, timeout: float | None = None) -> Deferred[int]:
         """Transfer leadership to a voter, by default the one with the most complete log; return its id.
 
-        Commands wait meanwhile.
+        Commands wait meanwhile. The default avoids a voter whose state is known to differ from the majority's. If you
+        name such a voter, it hands over again.
 
         :param member: the voter's id or name.
         :param timeout: seconds; by default the client's ``timeout``, or the node's ``proposal_timeout``.

@@ -208,9 +208,9 @@ def _resign(s: State, leader: LeaderState) -> None:
     """Step down, since this leader is no longer a voter, and ask another voter to campaign (H-42)."""
     send_round(s, leader)
 
-    def preference(peer: int) -> tuple[int, int, int]:
+    def preference(peer: int) -> tuple[int, int, bool, int]:
         # The log counts more than the rank, because this member will not send the target any entries that it lacks.
-        return (leader.peers[peer].match_index, _rank(s, peer), -peer)
+        return (leader.peers[peer].match_index, _rank(s, peer), peer not in s.differing, -peer)
 
     targets = [peer for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
     if targets:
@@ -290,20 +290,32 @@ def _rank(s: State, node_id: int) -> int:
 
 
 def _best_transfer_target(s: State, leader: LeaderState, *, needs_space: bool = False) -> int | None:
-    """Return the most up-to-date voter of the highest rank.
+    """Return the most up-to-date voter of the highest rank, if possible one whose state is not known to differ.
 
     Voters with full disks come last. With ``needs_space`` they are excluded, and so are those that cannot lead.
     """
 
-    def preference(peer: int) -> tuple[bool, bool, int, int, int]:
+    def preference(peer: int) -> tuple[bool, bool, int, bool, int, int]:
         p = leader.peers[peer]
         has_caught_up = p.match_index + s.config.replication_lag_threshold >= s.log.last.index
-        return (not p.full, has_caught_up, _rank(s, peer), p.match_index, -peer)
+        return (not p.full, has_caught_up, _rank(s, peer), peer not in s.differing, p.match_index, -peer)
 
     targets = [peer for peer, p in leader.peers.items() if peer in s.membership.voters and is_live(s, p)]
     if needs_space:
         targets = [peer for peer in targets if not leader.peers[peer].full and s.ranks.get(peer) != CANNOT_LEAD]
     return max(targets, key=preference, default=None)
+
+
+def equal_successors(s: State, leader: LeaderState) -> list[int]:
+    """See ``RaftCore.equal_successors``."""
+    own_rank = s.ranks.get(s.node_id)
+    if not leader.ready or leader.transfer is not None or own_rank == CANNOT_LEAD:
+        return []
+
+    # Here an unknown rank does not count as this member's. If it turned out lower, the voter would hand back.
+    equals = [peer for peer in s.membership.voters - s.differing if s.ranks.get(peer) == own_rank]
+    targets = [peer for peer in equals if _caught_up(s, leader, peer)]
+    return sorted(targets, key=lambda peer: (-leader.peers[peer].match_index, peer))
 
 
 def hand_over_if_full(s: State, leader: LeaderState) -> None:

@@ -72,6 +72,19 @@ def majority_digests(membership: Membership, kind: str, reports: Mapping[int, Di
     }
 
 
+def matches_majority(report: DigestReply, kind: str, majority: Mapping[int, bytes]) -> bool | None:
+    """Return whether a member's newest digest that can be compared is the majority's; None if it has no such digest.
+
+    :param majority: the result of :func:`majority_digests` for ``kind``.
+    """
+    if report.kind != kind:
+        return None
+    for index, digest in sorted(report.digests, reverse=True):
+        if digest != FAILED and index in majority:
+            return digest == majority[index]
+    return None
+
+
 def unanimous_digest(membership: Membership, kind: str, reports: Mapping[int, DigestReply]) -> DigestAt | None:
     """Return the newest digest of ``kind`` that every voter has reported for the same entry, or None if there is none.
 
