@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import io
+import os
+import subprocess
+import sys
 from contextlib import redirect_stderr
+from unittest.mock import patch
 
 import pytest
 
 import zlayer_consensus as zc
 from tests.kits.applications import registry_1 as old
 from tests.kits.applications import registry_2 as new
+from tests.kits.applications import second_process
+from tests.kits.system import child_environment
 from zlayer_consensus.errors import ApplyFailed
 
 from ._helpers import CheckTestCase
@@ -34,6 +40,34 @@ class RehearsalTests(CheckTestCase):
         self.assertRegex(self.run_program("check", FAILING, backup, exit_code=9).stderr, FAILED)
         unsavable = self.run_program("check", UNSAVABLE, backup, exit_code=9)
         self.assertRegex(unsavable.stderr, "saving the result of the migration to version 2 fails: state.free")
+
+    @pytest.mark.slow
+    def test_check_finds_a_migration_that_iterates_over_a_set_even_if_the_environment_fixes_the_hash_seed(self) -> None:
+        backup = str(self.backup())
+        command = [sys.executable, "-m", "zlayer_consensus.cli", "check", f"{new.__name__}:unordered", backup]
+        environment = {**child_environment(), "PYTHONHASHSEED": "1"}
+        found = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+        self.assertEqual((found.returncode, found.stdout), (9, ""), found.stderr)
+        self.assertRegex(found.stderr, "different hash seeds have different states.*iterates over a set")
+
+    @pytest.mark.slow
+    def test_check_accepts_a_set_in_the_migrated_state_and_shows_only_what_the_first_process_prints(self) -> None:
+        found = self.run_program("check", f"{second_process.__name__}:with_set", self.backup())
+        self.assertIn("can use the data", found.stdout)
+        self.assertEqual(found.output.count("migrating"), 1)
+
+    @pytest.mark.slow
+    def test_check_prints_the_traceback_of_a_migration_that_fails_only_in_the_second_process(self) -> None:
+        self.enterContext(patch.dict(os.environ, {second_process.FIRST_PROCESS: str(os.getpid())}))
+        found = self.run_program("check", f"{second_process.__name__}:failing", self.backup(), exit_code=9)
+        self.assertRegex(found.stderr, r"(?s)Traceback.*in _fail\n.*in a second process.*KeyError: 'only here'")
+
+    @pytest.mark.slow
+    def test_check_gives_no_verdict_if_the_second_process_is_killed(self) -> None:
+        self.enterContext(patch.dict(os.environ, {second_process.FIRST_PROCESS: str(os.getpid())}))
+        found = self.run_program("check", f"{second_process.__name__}:dying", self.backup(), exit_code=1)
+        self.assertRegex(found.stdout, "warning .* not compared .* ended by signal 9: last words")
+        self.assertNotIn("can use", found.stdout)
 
     @pytest.mark.slow
     def test_check_of_a_node_prints_the_time_or_the_traceback(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import textwrap
 from typing import Any
 
@@ -80,10 +81,12 @@ class MachineChangesPageTests(LibraryTestCase):
             self.assertEqual(client.propose(THIRD.Add("apple", 1)), node_id)
             cluster.restart(node_id, THIRD.application)
 
+    @pytest.mark.slow
     def test_check_prints_what_the_page_shows(self) -> None:
         self.start(SECOND.application)
         self.cluster.result(self.node.propose(SECOND.Add("apple", 3)))
         backup = self.backup()
+        self.patch(sys, "path", [str(PROGRAMS["stock_v3.py"].parent), *sys.path])  # for the second process
         printed = self.run_program("check", "stock_v3:application", backup).stdout
         [shown] = blocks("text")
         self.assertEqual(normalize(printed.replace(str(backup), backup.name)), normalize(shown.partition("\n")[2]))

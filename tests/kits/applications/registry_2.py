@@ -158,5 +158,13 @@ def keep_dict(old: registry_1.State, context: zc.ApplyContext) -> State:
     return State(free=old.free)  # type: ignore[arg-type]  # the mistake
 
 
+def through_set(old: registry_1.State, context: zc.ApplyContext) -> State:
+    """A migration whose result depends on the hash seed."""
+    state = migrate(old, context)
+    state.free.extend({f"spare{number}" for number in range(50)})
+    return state
+
+
+unordered = application.replace(migrate=through_set)
 failing = application.replace(migrate=fail)
 unsavable = application.replace(migrate=keep_dict)

@@ -19,8 +19,8 @@ class PendingTasks(Protocol):
 class ReleaseCheck(NamedTuple):
     """What would happen if a release were deployed.
 
-    For a state machine, only ``error``, ``seconds``, ``untried``, ``replay``, ``rehearsal`` and ``traceback`` are set.
-    The others belong to replicated classes.
+    For a state machine, only ``error``, ``seconds``, ``untried``, ``replay``, ``rehearsal``, ``traceback`` and
+    ``migrated_digest`` are set. The others belong to replicated classes.
 
     :param error: why it cannot use the data; empty if it can.
     :param calls: a sentence for each call that it removes or changes, compared with the release that has led last.
@@ -37,6 +37,7 @@ class ReleaseCheck(NamedTuple):
     :param unused_fields: those that would stay in the data, although the release lacks them.
     :param rehearsal: a sentence if the pending migration of a state machine has succeeded.
     :param traceback: that of the exception, if it has failed.
+    :param migrated_digest: the digest of that migration's result, in hexadecimal, if it was asked for.
     """
 
     error: str = ""
@@ -54,6 +55,7 @@ class ReleaseCheck(NamedTuple):
     unused_fields: tuple[str, ...] = ()
     rehearsal: str = ""
     traceback: str = ""
+    migrated_digest: str = ""
 
     @property
     def warnings(self) -> tuple[str, ...]:

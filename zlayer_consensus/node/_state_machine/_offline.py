@@ -187,6 +187,12 @@ class OfflineReplica:
         while (chunk := self._try(what, next, steps, None)) is not None:
             yield len(chunk)
 
+    def hash_migrated(self) -> bytes:
+        """Return the digest of the migrated state, as the members would compare it."""
+        what = f"hashing the result of the migration to version {self._declaration.version}"
+        digest: bytes = self._try(what, self._digest)
+        return digest
+
     def rehearse(self) -> Rehearsal:
         """Call :meth:`migrate` and :meth:`encode_migrated`, and measure them."""
         started = time.perf_counter()
