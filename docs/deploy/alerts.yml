@@ -35,7 +35,7 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "An absent member holds back the upgrade of {{ $labels.job }}; start it, or remove it"
+          summary: "An absent member holds back the upgrade of {{ $labels.job }}; start it, or follow the advice of zconsensus doctor"
           runbook: "Replace a machine (docs/howto/running.rst)"
 
       - alert: ZconsensusNoLeader

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pytest
@@ -419,6 +419,84 @@ class RefusalTests(MigrationTestCase):
         self.assertRaises(TypeError, self.cluster.make, 2, machine=MemStateMachine(new.application.make_machine()))
 
 
+@pytest.mark.slow
+class CorrectionTests(MigrationTestCase):
+    """The advice for a faulty migration. The corrected release has version 3, and the same previous."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.corrected = new.application.replace(version=3)
+        self.addCleanup(self.flushLoggedErrors, KeyError)
+
+    def deploy_fault_that_only_node_3_finds(self) -> None:
+        self.install(old.application)
+        self.cluster.bootstrap(1, 2, 3)
+        for node_id in (1, 2):
+            self.replace(node_id, new.failing)  # their rehearsals pass, because the registry is still empty
+        self.propose(3, old.Allocate("anna"))
+        self.cluster.settle()
+        self.replace(3, new.failing)
+        self.cluster.result(self.cluster.leader().transfer_leadership(1))
+
+    def correct(self, *ids: int) -> None:
+        """Deploy the correction in this order. Nothing may rise before the last member has it."""
+        for node_id in ids:
+            self.cluster.run(3.0, step=0.05)
+            self.assertEqual(self.versions(), {1})
+            self.replace(node_id, self.corrected)
+
+        self.cluster.until(lambda: self.applied_versions() == {3})
+        self.assert_states_agree(new.State)
+        self.assertEqual(self.cluster.result(self.cluster.leader().query(new.Lookup("ip1"))).owner, "anna")
+
+    def remedy(self, node_id: int, kind: str) -> str:
+        [problem] = [each for each in self.cluster.nodes[node_id].metrics().problems if each.kind == kind]
+        return problem.remedy
+
+    def test_member_that_has_found_the_fault_may_get_the_correction_first(self) -> None:
+        self.deploy_fault_that_only_node_3_finds()
+        self.assertIn("with a higher version and the same previous", self.remedy(3, "migration_fails"))
+        self.correct(3, 2, 1)
+
+    def test_member_that_has_found_the_fault_may_get_the_correction_last(self) -> None:
+        self.deploy_fault_that_only_node_3_finds()
+        self.correct(1, 2, 3)
+
+    def test_migration_with_a_wrong_result_never_runs_once_a_member_has_the_correction(self) -> None:
+        self.start_cluster()
+        for node_id in (1, 2):
+            self.replace(node_id, new.application.replace(migrate=lambda state, context: new.State()))
+        self.correct(3, 1, 2)
+
+    def test_removal_that_both_remedies_warn_of_stops_the_cluster_until_the_migration_is_fixed(self) -> None:
+        self.deploy_fault_that_only_node_3_finds()
+        self.cluster.run(65.0, step=0.1)
+        self.assertIn("Do not remove this member or delete its data", self.remedy(3, "migration_fails"))
+        self.assertIn("neither remove it nor delete its data", self.remedy(1, "upgrade_held_back"))
+
+        self.cluster.result(self.cluster.nodes[1].remove_member(3))
+        self.cluster.crash(3)
+        self.assertIsInstance(self.cluster.result(self.cluster.nodes[1].when_stopped()), ApplyFailed)
+
+        for node_id in (1, 2):
+            self._restart(node_id, new.application)
+        self.cluster.until(lambda: self.applied_versions() == {2})
+        self.assertEqual(self.propose(1, new.Allocate("bert")), new.Lease("ip2", "bert"))
+
+    def test_wrong_result_after_the_rise_is_corrected_by_a_further_migration(self) -> None:
+        def count_twice(state: old.State, context: ApplyContext) -> new.State:
+            return replace(new.migrate(state, context), used=2 * state.used)
+
+        def halve(state: new.State, context: ApplyContext) -> new.State:
+            return replace(state, used=state.used // 2)
+
+        faulty = new.application.replace(migrate=count_twice)
+        self.start_cluster()
+        self.upgrade(faulty)
+        self.upgrade(new.application.replace(version=3, previous=faulty, migrate=halve))
+        self.assertEqual([state.used for state in self.cluster.states()], [3, 3, 3])
+
+
 class RehearsalTests(MigrationTestCase):
     def assert_held_back(self, application: Application, problem: str) -> None:
         """Deploy a release to all members; they must serve on, and be able to go back."""
@@ -464,21 +542,6 @@ class RehearsalTests(MigrationTestCase):
             self.replace(node_id, new.application)
         self.cluster.run(5.0)
         self.assertEqual((self.versions(), self.cluster.leader().metrics().held_back_by), ({1}, (4,)))
-        self.flushLoggedErrors(KeyError)
-
-    def test_remedy_gives_an_order_in_which_no_member_runs_the_faulty_migration(self) -> None:
-        self.install(old.application)
-        self.cluster.bootstrap(1, 2, 3)
-        for node_id in (1, 2):
-            self.replace(node_id, new.failing)  # their rehearsals pass, because the registry is still empty
-        self.propose(3, old.Allocate("anna"))
-        self.cluster.settle()
-        problems = self.replace(3, new.failing).metrics().problems
-        [problem] = [each for each in problems if each.kind == "migration_fails"]
-        self.assertIn("to all members, and to this one last", problem.remedy)
-
-        self.upgrade(ids=(1, 2, 3))
-        self.assert_states_agree(new.State)
         self.flushLoggedErrors(KeyError)
 
     def append_uncommitted(self, application: Application, command: object) -> int:

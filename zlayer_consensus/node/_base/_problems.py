@@ -148,8 +148,9 @@ MIGRATION_FAILS: Final = ProblemKind(
     LogLevel.error,
     "It runs the previous application, and keeps the cluster's version from rising.",
     # Other members may have passed their rehearsals with the same fault, and only this one keeps them from running it.
-    "restart it with the former release, or deploy a corrected one to all members, and to this one last; its log has "
-    "the traceback",
+    "go back to the former release, or deploy a corrected one with a higher version and the same previous; its log has "
+    "the traceback. Do not remove this member or delete its data: the version could rise, and the migration would then "
+    "stop the cluster",
 )
 BACKGROUND_FAILED: Final = ProblemKind(
     "background_failed",
@@ -250,8 +251,10 @@ UPGRADE_HELD_BACK: Final = ProblemKind(
     ExitCode.HARMLESS,
     LogLevel.warn,
     "Commands of the new version are refused.",
-    "install the leader's release there, remove hold_feature_levels, or correct a migration that fails; "
-    "remove a member that is gone for good",
+    # The leader cannot tell a failed rehearsal from an old release, and its own release may be the faulty one.
+    "give all members the newest release, and remove hold_feature_levels. If that member reports migration_fails, "
+    "follow its advice, and neither remove it nor delete its data. Before you remove a member that is gone for good, "
+    "try any pending migration with zconsensus check on a new backup",
     delay=60.0,
 )
 
