@@ -262,6 +262,11 @@ class DocumentedCommandTests(SynchronousTestCase):
         """
         self.follow("examples", "node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
 
+    def test_nodes_join_by_themselves_with_the_documented_commands(self) -> None:
+        before = f"trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/fleet*.py ."
+        promoted = "until [ $(zconsensus member list | grep -c voter) = 3 ]; do sleep 0.2; done"
+        self.follow("joining", before=before, meanwhile={"zconsensus member list": promoted})
+
     def test_calls_of_a_state_machine_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
         before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/stock_v2.py .
             zconsensus dev stock_v2:application >dev.log &
