@@ -1,7 +1,8 @@
 """A list of items as an application of each kind, and a client that appends to it and reads it all the time.
 
 The nodes of a class also run a program that makes bursts of calls.
-Several versions of the package run a copy of this file and its models, so it imports nothing else from ``tests``.
+Several versions of the package run a copy of this file and of the modules ``_ledger_*``, so it imports nothing else
+from ``tests``.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import time
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial
+from importlib import import_module
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -26,9 +29,16 @@ from zlayer_consensus.errors import ConsensusError
 from zlayer_consensus.sqlite import ReplicatedDatabase
 
 if TYPE_CHECKING or __package__:
+    from . import _ledger_machine
     from ._ledger_models import Entry
 else:  # this is the copy
+    import _ledger_machine
     from _ledger_models import Entry
+
+if not _ledger_machine.IS_CORRECTED:
+    _ledger_migration: Any = _ledger_machine
+else:
+    _ledger_migration = import_module(_ledger_machine.__name__.replace("machine", "migration"))
 
 BURSTS = "bursts"
 """While this file exists beside the module, each node that has a file ``bursts-ID`` makes bursts of calls. After each
@@ -36,32 +46,9 @@ burst, it adds a digit to its file: the number of those that are still open."""
 _BURST, _OPEN_BURSTS = 300, 2
 
 
-@dataclass(frozen=True)
-class Append:
-    item: str
-
-
-@dataclass(frozen=True)
-class Items(zc.Query[tuple[int, list[str]]]):
-    limit: int
-
-
 def _check(item: str) -> None:
     if item.endswith("!"):
         raise zc.DomainError("refused")
-
-
-def _apply(state: list[str], command: Append, _context: object) -> None:
-    _check(command.item)
-    state.append(command.item)
-
-
-machine: zc.Application[Any, Any, Any] = zc.Application(
-    lambda: zc.FunctionStateMachine([], _apply, state_type=list[str]),
-    name="machine",
-    types=zc.declare_raft_types(Append, None, client_commands=Append, client_queries=Items),
-    query=lambda state, query: (len(state), state[: query.limit]),
-)
 
 
 @dataclass
@@ -135,7 +122,15 @@ async def _make_bursts(kind: type[Fields | Database], node: Any) -> None:
 
 fields = zc.Application(Fields, main=partial(_make_bursts, Fields))
 database = zc.Application(Database, main=partial(_make_bursts, Database))
-KINDS = {"store": "kv", "machine": "ledger:machine", "fields": "ledger:fields", "sqlite": "ledger:database"}
+machine = _ledger_machine.application
+migration = _ledger_migration.application
+KINDS = {
+    "store": "kv",
+    "machine": "ledger:machine",
+    "migration": "ledger:migration",
+    "fields": "ledger:fields",
+    "sqlite": "ledger:database",
+}
 
 
 class Ledger:
@@ -143,25 +138,42 @@ class Ledger:
 
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
         self._class: Any = {"fields": Fields, "sqlite": Database}.get(kind)
+        self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
         self._kind = kind
         self.client: Any = (
             blocking.KeyValueClient(addresses, discover=discover)
             if kind == "store"
-            else blocking.ApplicationClient(self._class or machine, addresses, discover=discover)
+            else blocking.ApplicationClient(self._class or self._module.application, addresses, discover=discover)
         )
 
     def append(self, item: str, timeout: float | None) -> None:
         if self._kind == "store":
             self.client.put(item, "", lease=404 if item.endswith("!") else 0, timeout=timeout)
+        elif self._class:
+            self.client.propose(self._class.append(Entry(item=item)), timeout=timeout)
         else:
-            self.client.propose(self._class.append(Entry(item=item)) if self._class else Append(item), timeout=timeout)
+            self._append_to_machine(item, timeout)
+
+    def _append_to_machine(self, item: str, timeout: float | None) -> None:
+        """Check that the values of the call, of its result and of its refusal arrive."""
+        # For a client of the former version, a field that is set to its default does not arrive as set.
+        entry = Entry(item=item, note="") if _ledger_machine.IS_CORRECTED else Entry(item=item)
+        source = IPv4Address("192.0.2.7")
+        weight = len(item) % 2
+        try:
+            receipt = self.client.propose(self._module.Append(entry, source, weight), timeout=timeout)
+        except zc.DomainError as refusal:
+            assert refusal == self._module.Forbidden(item), repr(refusal)
+            raise
+        assert (receipt.source, receipt.weight) == (source, weight), receipt
+        assert set(receipt.set_fields) == entry.model_fields_set, receipt
 
     def items(self, limit: int) -> tuple[int, list[str]]:
         """Return the number of items, and the first of them, each as often as it was appended."""
         if self._kind == "store":
             found = self.client.execute(kv.Range("item", kv.prefix_end(b"item"), limit))
             return found.count, [each.key.decode() for each in found.kvs for _ in range(each.version)]
-        count, items = self.client.query(self._class.items(limit) if self._class else Items(limit))
+        count, items = self.client.query(self._class.items(limit) if self._class else self._module.Items(limit))
         return count, items
 
 

@@ -26,7 +26,7 @@ from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
 
-from . import _ledger, _ledger_models
+from . import _ledger
 from ._harness import Harness, run_scenario
 from ._monitor import Violation
 
@@ -76,19 +76,22 @@ class Upgrade:
         self.cluster.older = older
         self.level, self.former_level = (version_and_level(each)[1] for each in (CURRENT, former))
         self.is_class = kind in ("fields", "sqlite")
+        self.is_machine = kind in ("machine", "migration")
         self.module = Path(self.cluster.directory, "ledger.py")
         self.clients: dict[Path, subprocess.Popen[bytes]] = {}
         """By the file with their output."""
 
     async def run(self) -> None:
         shutil.copy(_ledger.__file__, self.module)
-        shutil.copy(_ledger_models.__file__, self.module.parent)
+        for path in Path(_ledger.__file__).parent.glob("_ledger_*.py"):
+            shutil.copy(path, self.module.parent)
         self.cluster.choose(self.cluster.older or self.former)
         await self.harness.start()
         self.start_client("former", self.former)
         if self.cluster.older:
             await self.upgrade_to_former(self.cluster.older)
-        self.start_client("current", CURRENT)
+        if not self.is_machine:
+            self.start_client("current", CURRENT)
         await self.roll_forth_and_back()
         for client in self.clients.values():
             client.kill()
@@ -179,6 +182,8 @@ class Upgrade:
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, 2, 3)
         await self.check_state("upgraded", has_risen=True)
+        if self.is_machine:  # its clients are upgraded last
+            self.start_client("current", CURRENT)
         if self.level > self.former_level:
             await self.check_refusal(self.former, REFUSAL)
         else:
