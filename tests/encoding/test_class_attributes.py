@@ -208,7 +208,9 @@ def test_what_python_and_the_kinds_of_record_add_is_accepted(kind: type) -> None
 
 def test_previous_copy_is_refused_like_the_application() -> None:
     previous = Application(lambda: machine_of(State))
-    application = Application(lambda: machine_of(Point), version=2, previous=previous, migrate=lambda state, _: {})
+    application: Application[Any] = Application(
+        lambda: machine_of(Point), version=2, previous=previous, migrate=lambda state, _: {}
+    )
     with pytest.raises(TypeError, match=REFUSED):
         application.make_machine()
 

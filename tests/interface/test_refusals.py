@@ -242,8 +242,8 @@ def test_refusal_of_a_previous_application_has_the_class_that_the_new_one_declar
         cluster.wait_for_leader()
         cluster.restart(1, new)
         node = cluster.at(1)
-        for call, value in ((node.propose, Buy("message")), (node.query, Ask("message"))):
-            assert refusal_of(partial(call, value)) == Replaced("pear")
+        assert refusal_of(lambda: node.propose(Buy("message"))) == Replaced("pear")
+        assert refusal_of(lambda: node.query(Ask("message"))) == Replaced("pear")
 
 
 def test_class_with_the_same_name_in_another_application_does_not_matter() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from twisted.internet.defer import CancelledError, Deferred
-from twisted.logger import LogEvent, globalLogPublisher
+from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
@@ -75,24 +75,18 @@ OF_NODES: dict[str, _Call] = {
 @pytest.fixture(autouse=True)
 def no_failure_is_logged() -> Iterator[None]:
     """An error in a callback is only logged, when its Deferred is collected."""
-    failures: list[Failure] = []
-
-    def observe(event: LogEvent) -> None:
-        if "log_failure" in event:
-            failures.append(event["log_failure"])
-
     gc.collect()
-    globalLogPublisher.addObserver(observe)
-    yield
-    gc.collect()
-    globalLogPublisher.removeObserver(observe)
+    with capturedLogs() as events:
+        yield
+        gc.collect()
+    failures = [event["log_failure"] for event in events if "log_failure" in event]
     assert failures == []
 
 
 def fire(deferred: Deferred[Any], result: object) -> None:
     """Fire a Deferred, and check that its caller gets exactly that result."""
     results: list[object] = []
-    deferred.addBoth(results.append)
+    _ = deferred.addBoth(results.append)
     deferred.callback(result)
     assert results == [result]
 

@@ -65,4 +65,7 @@ def test_corrected_function_gets_the_context_only_if_it_requires_it(apply: Any, 
 
 
 def test_other_functions_may_have_optional_parameters() -> None:
-    FunctionStateMachine([], required, on_new_cluster=lambda state, context, verbose=False: None)
+    def start(state: list[str], context: object, verbose: bool = False) -> None:
+        pass
+
+    FunctionStateMachine([], required, on_new_cluster=start)
