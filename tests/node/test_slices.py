@@ -30,6 +30,9 @@ class WorkPerTurn:
         self._clock.rightNow += self._seconds
         self.done[self._turn] += 1
 
+    def apply(self, state: object, command: object) -> None:
+        self.work()
+
     def turn(self) -> None:
         self._turn += 1
         if self.done.total() < self._total:
@@ -43,7 +46,7 @@ class TimeSliceTests(SynchronousTestCase):
             with self.subTest(count):
                 cluster = NodeCluster(self)
                 turns = WorkPerTurn(cluster.clock, seconds, count)
-                cluster.make_machine = lambda turns=turns: MemStateMachine({}, turns.work)  # type: ignore[misc]
+                cluster.make_machine = lambda turns=turns: MemStateMachine({}, turns.apply)  # type: ignore[misc]
                 waiting = propose_all(cluster.bootstrap(1), [bytes(size)] * count)
                 turns.turn()
                 cluster.result(waiting)
@@ -63,7 +66,7 @@ class TimeSliceTests(SynchronousTestCase):
             return read(log, first, *others)
 
         self.patch(MemLogStore, "read", note)
-        cluster.make(1, machine=MemStateMachine({}, turns.work))
+        cluster.make(1, machine=MemStateMachine({}, turns.apply))
         cluster.until(lambda: turns.done.total() == 100)
         self.assertEqual(len(reads), 1)
 
