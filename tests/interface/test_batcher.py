@@ -35,6 +35,15 @@ class Forbidden(zc.DomainError):
     pass
 
 
+@dataclass
+class Unreadable(zc.DomainError):
+    problem: type[Exception]
+
+    @property
+    def message(self) -> str:  # type: ignore[override]
+        raise self.problem
+
+
 @dataclass(frozen=True)
 class Register(zc.Command[list[int | Taken | Reserved]]):
     names: list[str]
@@ -179,6 +188,13 @@ class FailureTests(ManualTestCase):
     def test_refusal_in_the_list_keeps_the_attributes_that_it_has(self) -> None:
         [error] = self.outcomes([self.batcher(succeed)(zc.DomainError("sold_out", "no tea", {"left": 0}))])
         self.assertEqual((error.reason, str(error), error.details), ("sold_out", "no tea", {"left": 0}))
+
+    def test_refusal_whose_property_raises_does_not_keep_callers_from_their_results(self) -> None:
+        for problem in (AttributeError, IndexError):
+            refusal = Unreadable(problem)
+            add = self.batcher(succeed)
+            self.assertEqual(self.outcomes([add(refusal), add("b")]), [refusal, "b"])
+            self.assertEqual(self.outcomes([add("c")]), ["c"])
 
     def test_raised_refusal_is_an_unknown_outcome_for_all_with_its_cause_and_advice(self) -> None:
         refusal = Taken("b")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple
 
 from twisted.internet.defer import Deferred, maybeDeferred
@@ -127,7 +128,8 @@ class Batcher(Generic[_Item, _Result]):
             if call.deferred.called:
                 continue
             if isinstance(outcome, DomainError):
-                _complete(outcome)
+                with suppress(Exception):  # a property of its class may raise anything, which would end all deliveries
+                    _complete(outcome)
             if isinstance(outcome, Exception | Failure):
                 call.deferred.errback(outcome)
             else:
