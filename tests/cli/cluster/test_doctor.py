@@ -125,6 +125,30 @@ class ClusterTests(NodeTestCase):
         self.assertIn("If one more is lost, the cluster stops", found.consequence)
 
     @pytest.mark.slow
+    def test_member_without_a_client_address_is_reported_if_the_others_do_not_reach_it(self) -> None:
+        """Embedded nodes need not have one, and then cannot be asked directly."""
+        leader = self.leader
+        follower = self.follower
+
+        def findings() -> list[Finding]:
+            responses = self.with_view_of(leader, self.responses(ids=(leader.node_id,)))
+            [response] = responses.values()
+            members = tuple(msgspec.structs.replace(each, client_address="") for each in status_of(response).members)
+            status = msgspec.structs.replace(status_of(response), members=members)
+            others = [msgspec.structs.replace(each, client_address="") for each in response.others]
+            return [*examine_cluster([attrs.evolve(response, status=status, others=others)])]
+
+        self.cluster.run(5)
+        self.assertEqual(findings(), [])
+
+        self.cluster.crash(follower.node_id)
+        self.cluster.run(5)
+        [found] = findings()
+        self.assertEqual(found.exit_code, ExitCode.UNAVAILABLE)
+        self.assertEqual(found.subject, f"node-{follower.node_id} ({follower.peer_address})")
+        self.assertIn("If one more is lost, the cluster stops", found.consequence)
+
+    @pytest.mark.slow
     def test_doctor_suggests_member_move_for_a_member_at_a_new_address(self) -> None:
         """Waiting does not help, because the other members still use the old address."""
         self.cluster.run(5)
