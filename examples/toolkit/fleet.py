@@ -86,15 +86,16 @@ def check_client(client, command):
         raise zc.DomainError("not_the_operator", f"{client} may not add a token")
 
 
-async def add_learners(node, logged):
-    """Add each registered node that is running. Log once why another one cannot be added."""
+async def add_learners(node, quiet_until):
+    """Add each registered node that is running. Log once a minute why another one cannot be added."""
     addresses = await node.read_state(lambda fleet: {n: each.address for n, each in fleet.registrations.items()})
     for node_id in sorted(addresses.keys() - node.voter_ids - node.learner_ids):
         try:
             await node.add_member(node_id, addresses[node_id], role="learner", wait=False, timeout=3, forward=False)
         except MembershipRefused as error:
-            if logged.get(node_id) != str(error):
-                logged[node_id] = str(error)
+            now = node.clock.seconds()
+            if now >= quiet_until.get(node_id, now):
+                quiet_until[node_id] = now + 60
                 log.warn("Node {id} is registered, but cannot be added now: {error}", id=node_id, error=error)
 
 
@@ -124,9 +125,9 @@ def is_healthy(peer):
 
 
 async def grow(node, leadership):
-    logged = {}
+    quiet_until = {}
     while True:
-        await add_learners(node, logged)
+        await add_learners(node, quiet_until)
         await promote_learners(node)
         await deferLater(node.clock, 1)
 

@@ -105,7 +105,8 @@ def print_token():
     _, address = load_node()
     token = secrets.token_hex(32)
     url = f"https://{address}/cluster"
-    with ApplicationClient(fleet.application, [url], tls=ClientTls(AUTHORITY), token=OPERATOR.read_text()) as client:
+    operator_token = OPERATOR.read_text().split()[0]  # the file has a token in each line
+    with ApplicationClient(fleet.application, [url], tls=ClientTls(AUTHORITY), token=operator_token) as client:
         client.propose(fleet.AddToken(fleet.hash_of(token)))
     print(token)
 

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 from treq.testing import StubTreq
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred, fail, gatherResults
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 from twisted.trial.unittest import SynchronousTestCase
@@ -21,6 +21,7 @@ from tests.kits.examples import example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from zlayer_consensus import ConsensusError, ConsensusNode, DomainError
+from zlayer_consensus.errors import MembershipRefused
 from zlayer_consensus.testing import Cluster
 
 fleet = example("fleet")
@@ -97,14 +98,23 @@ class GrowthTests(FleetTestCase):
         self.cluster.advance(3)
         self.assert_members({1}, set())
 
-    def test_node_that_never_starts_is_logged_once_and_forgotten(self) -> None:
+    def warnings_after_registration(self, seconds: float) -> int:
         with capturedLogs() as events:
             self.register("nowhere:7000")
-            self.cluster.advance(20)
-        self.assertEqual(sum("Node 2 is registered, but cannot be added" in formatEvent(each) for each in events), 1)
+            self.cluster.advance(seconds)
+        return sum("Node 2 is registered, but cannot be added" in formatEvent(each) for each in events)
+
+    def test_node_that_never_starts_is_logged_and_forgotten(self) -> None:
+        self.assertEqual(self.warnings_after_registration(20), 1)
 
         self.cluster.skip(fleet.REGISTRATION_MS / 1000)
         self.assertEqual(self.cluster.read_state(lambda state: state), fleet.Fleet(next_id=3))
+
+    def test_refusal_is_logged_once_a_minute_although_its_text_changes(self) -> None:
+        """If a host is down, the text has the seconds that were left for the connection."""
+        refusals = (fail(MembershipRefused("unreachable", f"attempt {each}")) for each in itertools.count())
+        self.patch(self.cluster.node(), "add_member", lambda *_arguments, **_options: next(refusals))
+        self.assertEqual(self.warnings_after_registration(90), 2)
 
 
 class JoinRouteTests(FleetTestCase):
@@ -226,6 +236,15 @@ class NewNodeTests(SynchronousTestCase):
         program.save_new_node(3, "new:7000", SECRET)
         self.assertEqual(program.load_node(), (3, "new:7000"))
         self.assertRaises(SystemExit, program.check_new_node, "new:7000")
+
+    def test_command_token_uses_the_first_line_of_an_operators_token_that_was_replaced(self) -> None:
+        program = example("fleet_node")
+        self.enterContext(chdir(self.enterContext(TemporaryDirectory())))
+        program.save_new_node(2, "new:7000", SECRET)
+        program.OPERATOR.write_text("first\nsecond\n")
+        with patch.object(program, "ClientTls"), patch.object(program, "ApplicationClient") as client:
+            program.print_token()
+        self.assertEqual(client.call_args.kwargs["token"], "first")
 
 
 class RightsTests(FleetTestCase):
