@@ -137,6 +137,22 @@ def test_field_that_a_later_release_has_added_is_not_set_in_an_old_entry_or_call
     assert new.encode_request(NEW(admin=False)) == entry
 
 
+@dataclass
+class Relocate:
+    address: Address = NOWHERE
+
+    def __post_init__(self) -> None:
+        """With this, decoding does not leave the default to the constructor."""
+
+
+@pytest.mark.parametrize("kind", [Move, Relocate])
+def test_call_that_lacks_a_field_keeps_its_bytes_whatever_is_set_in_the_default(kind: type) -> None:
+    """Otherwise an older client would get ``CommandTooNew`` for a field that it does not know."""
+    types = types_of(kind)
+    call = cbor2.dumps({kind.__name__: {}})
+    assert types.encode_request(types.client_command_codec.decode(call)) == call
+
+
 def test_member_that_lacks_a_field_refuses_it_only_if_it_is_set() -> None:
     at_member = types_of(OLD).client_command_codec
     at_client = types_of(NEW).client_command_codec
