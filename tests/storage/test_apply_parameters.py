@@ -31,6 +31,16 @@ def decorated(*arguments: Any) -> None:
     required(*arguments)
 
 
+@wraps(required)
+def supplying_the_third(stock: list[Any], item: str) -> None:
+    required(stock, item, "database")
+
+
+@wraps(keyword_only)
+def taking_the_context(stock: list[Any], item: str, context: ApplyContext) -> None:
+    keyword_only(stock, item, dry_run=context)
+
+
 class Shop:
     def __call__(self, stock: list[Any], item: str, dry_run: object = False) -> None:
         pass
@@ -54,6 +64,8 @@ def test_any_number_of_arguments_is_refused() -> None:
     [
         (required, ApplyContext),
         (decorated, ApplyContext),
+        (supplying_the_third, str),
+        (taking_the_context, ApplyContext),
         (keyword_only, bool),
         (partial(optional, dry_run=False), bool),
     ],

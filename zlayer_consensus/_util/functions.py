@@ -15,13 +15,13 @@ _KINDS = ("param", "return", "raises")
 _FIELD = re.compile(rf"^:({'|'.join(_KINDS)}) ?([^:]*):.*(?:\n .*)*", re.MULTILINE)
 
 
-def signature_of(function: Callable[..., object]) -> inspect.Signature:
+def signature_of(function: Callable[..., object], *, follow_wrapped: bool = True) -> inspect.Signature:
     """Return the signature of an application's function or class, whose annotations may name what is not defined."""
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-    return inspect.signature(function)
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
 
 
 def check_function(name: str, function: Any, *parameters: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from zope.interface import alsoProvides, implementer
@@ -237,7 +238,7 @@ def _takes_context(apply: Any) -> bool:
         raise TypeError("apply must not be a coroutine function: it runs to its end, without I/O")
 
     try:
-        signature = signature_of(apply)
+        signature = _deciding_signature(apply)
     except ValueError:  # some builtins have no signature
         return False
 
@@ -249,6 +250,15 @@ def _takes_context(apply: Any) -> bool:
     if not (takes_two or takes_three):
         raise TypeError(rule)
     return takes_three
+
+
+def _deciding_signature(apply: Any) -> inspect.Signature:
+    """Return the signature of a decorator's wrapper if that leaves no choice, and else that of the function inside."""
+    with suppress(ValueError):  # a wrapper that is written in C may have no signature
+        own = signature_of(apply, follow_wrapped=False)
+        if _accepts(own, "state", "command") != _accepts(own, "state", "command", "context"):
+            return own
+    return signature_of(apply)
 
 
 def _how_to_take_one(signature: inspect.Signature) -> str:
