@@ -12,7 +12,7 @@ import attrs
 import msgspec
 import pydantic
 import pytest
-from annotated_types import Ge, Gt, Interval, Le, Lt, MaxLen, MinLen, MultipleOf, Timezone, Unit
+from annotated_types import Ge, GroupedMetadata, Gt, Interval, Le, Lt, MaxLen, MinLen, MultipleOf, Timezone, Unit
 from pydantic import AfterValidator, AwareDatetime, BaseModel, Field, PositiveInt, StringConstraints, model_validator
 from pydantic.json_schema import Examples, SkipJsonSchema
 
@@ -160,6 +160,17 @@ def test_subclass_of_each_limit_is_enforced(base: type, good: object, bad: objec
 )
 def test_description_of_a_library_is_no_constraint(note: object) -> None:
     assert taking(Annotated[int, note]).put("5").arguments == {"value": "5"}
+
+
+def test_subclass_of_a_limit_is_enforced_in_a_group() -> None:
+    class Positive(GroupedMetadata):
+        def __iter__(self) -> Any:
+            yield type("Above", (Gt,), {})(0)
+
+    app = taking(Annotated[int, Positive()])
+    app.put(1)
+    with pytest.raises(ConversionError, match="greater than 0"):
+        app.put(0)
 
 
 def test_subclass_of_timezone_is_refused_like_its_base() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from types import UnionType
@@ -145,9 +145,7 @@ def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) 
     origin = get_origin(kind)
     arguments = get_args(kind)
     if origin is Annotated:
-        notes: list[object] = []
-        for note in arguments[1:]:
-            notes += note.metadata if is_field_info(note) else [note]
+        notes = _ungrouped(arguments[1:])
         constraints = [_as_pydantic_knows_it(note) for note in notes if _is_constraint(note)]
         found += constraints
         inner = _reduced(arguments[0], found, instance_of)
@@ -165,6 +163,18 @@ def _reduced(kind: Any, found: list[object], instance_of: Callable[[Any], Any]) 
         return kind
     generic: Any = Union if origin is UnionType else origin
     return generic[tuple(_reduced(each, found, instance_of) for each in arguments)]
+
+
+def _ungrouped(notes: Iterable[Any]) -> Iterator[object]:
+    """Yield the notes of an ``Annotated``, with the parts of each that only groups others, such as ``Interval``."""
+    group = _loaded_class("annotated_types", "GroupedMetadata") or ()
+    for note in notes:
+        if is_field_info(note):
+            yield from _ungrouped(note.metadata)
+        elif isinstance(note, group) and not isinstance(note, type):
+            yield from _ungrouped(note)
+        else:
+            yield note
 
 
 def _is_constraint(note: object) -> bool:
