@@ -135,6 +135,22 @@ def test_refusal_shows_the_field_of_each_kind_of_record() -> None:
     assert "a field of Model, as in `tags: TYPE = Field(default_factory=" in refusal_of(Model)
 
 
+def test_subclass_that_cannot_declare_a_field_is_told_what_it_lacks() -> None:
+    class Forgotten(class_with()):  # type: ignore[misc]
+        jobs: list[str] = field(default_factory=list)
+
+    class Derived(attrs.make_class("Base", ["number"])):  # type: ignore[misc]
+        jobs = ["a"]
+
+    class Located(Point):
+        jobs = ["a"]
+
+    assert "give Forgotten the decorator @dataclass, and make it a field of Forgotten" in refusal_of(Forgotten)
+    assert "give Derived the decorator of attrs, and make it a field of Derived" in refusal_of(Derived)
+    assert "make it a field of Point" in refusal_of(Located)
+    assert "decorator" not in refusal_of(State)
+
+
 def test_named_tuple_is_told_to_move_its_constant_to_the_module() -> None:
     class Money(NamedTuple):
         cents: int

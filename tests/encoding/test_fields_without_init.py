@@ -1,6 +1,7 @@
 """A field with ``init=False`` is never saved. It may be derived from the others."""
 
-from dataclasses import dataclass, field
+import itertools
+from dataclasses import dataclass, field, make_dataclass
 from typing import Any
 
 import attrs
@@ -53,3 +54,23 @@ def test_derived_field_is_legal_and_is_not_saved() -> None:
     machine.state["a"].jobs.append("print")
     machine.state["a"].known.add("print")
     assert b"known" not in snapshot_as_a_node_takes_it(machine)
+
+
+@dataclass
+class Numbered:
+    ids: Any = field(default=itertools.count(1), init=False)
+
+
+@attrs.define
+class SharedQueue:
+    jobs: list[str] = attrs.field(default=[], init=False)
+
+
+@pytest.mark.parametrize("kind", [Numbered, SharedQueue])
+def test_default_that_can_be_changed_is_refused_because_no_snapshot_would_notice_its_loss(kind: type) -> None:
+    with pytest.raises(TypeError, match=r"has init=False and a default that can be changed.*read its contents"):
+        FunctionStateMachine({}, lambda state, command: None, state_type=dict[str, kind])  # type: ignore[valid-type]
+
+
+def test_immutable_default_is_legal() -> None:
+    machine_of(make_dataclass("Cached", [("total", int | None, field(default=None, init=False))])).snapshot()

@@ -15,7 +15,7 @@ import attrs
 
 from ..annotations import annotations_of, is_annotated_as
 from ..models import is_model
-from ._declared import field_names, is_class_type
+from ._declared import defaults_of, field_names, fields_without_init, is_class_type
 from ._forms import Form, Record, forms_in
 
 _IMMUTABLE: Final = (
@@ -33,6 +33,9 @@ _IMMUTABLE: Final = (
     re.Pattern,
     type,
 )
+_CONSEQUENCE: Final = "all instances share it, and a restart loses what it holds"
+_READ_IT_FIRST: Final = "If members are running, read its contents at each of them before you restart any"
+_ONLY_FOR_A_CONSTANT: Final = "only for a constant: it is never saved"
 
 
 class Unsaved(NamedTuple):
@@ -64,17 +67,30 @@ def check_class_attributes(form: Form, *, has_versions: bool = True) -> None:
     """Check that each class attribute in a form is a field, a descriptor, an immutable value or a ``ClassVar``.
 
     :param has_versions: whether a new field needs a new version of the application, as it does in a state machine.
-    :raises TypeError: if not.
+    :raises TypeError: if not. Also if a field with ``init=False`` has a default that can be changed.
     """
     kinds = [each.kind for each in forms_in(form) if isinstance(each, Record)]
-    found = [each for kind in kinds for each in unsaved_class_attributes(kind)]
-    if not found:
-        return
+    new_version = ", which needs a new version of the application" if has_versions else ""
+    for kind in kinds:
+        _check_defaults_without_init(kind, new_version)
 
-    how_to_save = f"make it a field of {found[0].kind.__name__}, as in `{_as_field(found[0])}`"
-    if has_versions:
-        how_to_save += ", which needs a new version of the application"
-    raise unsaved_error(found, how_to_save)
+    found = [each for kind in kinds for each in unsaved_class_attributes(kind)]
+    if found:
+        raise unsaved_error(found, _how_to_make_field(found[0]) + new_version)
+
+
+def _check_defaults_without_init(kind: type, new_version: str) -> None:
+    """Refuse a shared default that is not saved. A decoded copy has the same object, so no snapshot finds the loss."""
+    for name in fields_without_init(kind):
+        if not is_descriptor_or_immutable(defaults_of(kind).get(name)):
+            sentences = [
+                f"{kind.__name__}.{name} has init=False and a default that can be changed: {_CONSEQUENCE}",
+                f"To save it, remove init=False and give it a factory{new_version}",
+                _READ_IT_FIRST,
+                "If the constructor derives it, remove only the default",
+                f"Or write `{name}: ClassVar = ...`, but that is {_ONLY_FOR_A_CONSTANT}",
+            ]
+            raise TypeError(". ".join(sentences))
 
 
 def unsaved_class_attributes(kind: type) -> Iterator[Unsaved]:
@@ -130,10 +146,9 @@ def unsaved_error(found: list[Unsaved], how_to_save: str) -> TypeError:
     """
     first = found[0]
     sentences = [
-        f"{first.title} is a class attribute that can be changed: all instances share it, and a restart loses what it "
-        "holds",
+        f"{first.title} is a class attribute that can be changed: {_CONSEQUENCE}",
         f"To save it, {how_to_save}",
-        "If members are running, read its contents at each of them before you restart any",
+        _READ_IT_FIRST,
         _how_to_keep_constant(first),
     ]
 
@@ -141,6 +156,19 @@ def unsaved_error(found: list[Unsaved], how_to_save: str) -> TypeError:
     if others:
         sentences.append(f"The same applies to {', '.join(others)}")
     return TypeError(". ".join(sentences))
+
+
+def _how_to_make_field(unsaved: Unsaved) -> str:
+    kind = unsaved.kind
+    if issubclass(kind, tuple):  # a subclass of a named tuple cannot add a field
+        kind = next(base for base in kind.__mro__ if "_fields" in vars(base))
+    advice = f"make it a field of {kind.__name__}, as in `{_as_field(unsaved)}`"
+
+    is_decorated = "__dataclass_fields__" in vars(kind) or "__attrs_attrs__" in vars(kind)
+    if is_decorated or issubclass(kind, tuple) or is_model(kind):
+        return advice
+    decorator = "of attrs" if attrs.has(kind) else "@dataclass"
+    return f"give {kind.__name__} the decorator {decorator}, and {advice}"
 
 
 def _as_field(unsaved: Unsaved) -> str:
@@ -155,10 +183,9 @@ def _as_field(unsaved: Unsaved) -> str:
 
 
 def _how_to_keep_constant(unsaved: Unsaved) -> str:
-    caution = "only for a constant: it is never saved"
     is_named_tuple = issubclass(unsaved.owner, tuple) and "_fields" in vars(unsaved.owner)
     if is_named_tuple:  # its annotations all declare fields
-        return f"Or move it from the class to the module, but that is {caution}"
+        return f"Or move it from the class to the module, but that is {_ONLY_FOR_A_CONSTANT}"
 
-    advice = f"Or write `{unsaved.written_name}: ClassVar = ...`, but that is {caution}"
+    advice = f"Or write `{unsaved.written_name}: ClassVar = ...`, but that is {_ONLY_FOR_A_CONSTANT}"
     return f"{advice}. If a library sets it, write `{unsaved.name}: ClassVar` in {unsaved.kind.__name__}"
