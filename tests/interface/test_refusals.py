@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import pickle
 import traceback
 from collections.abc import Callable, Iterator
@@ -296,6 +297,13 @@ def test_field_that_the_constructor_does_not_take_arrives() -> None:
     kind = make_dataclass("Late", [("days", int, field(init=False, default=0))], bases=(zc.DomainError,))
     made: Any = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Late", "", {"days": 2}))
     assert (type(made), made.days) == (kind, 2)
+
+
+@pytest.mark.parametrize("how", DECLARED)
+def test_refusal_keeps_its_fields_in_a_copy_and_in_another_process(how: str) -> None:
+    arrived = SHOP.types.own_refusal(zc.DomainError(*parts_of(ERRORS[how]())))
+    assert_is_like(copy.copy(arrived), arrived)
+    assert_is_like(pickle.loads(pickle.dumps(arrived)), arrived)
 
 
 def test_types_keep_their_refusals_in_another_process() -> None:
