@@ -347,8 +347,23 @@ class WithInitVar(zc.DomainError):
     shelf: InitVar[int]
 
 
-def with_field(kind: object) -> type:
-    return make_dataclass("Odd", [("value", kind)], bases=(zc.DomainError,))
+@dataclass
+class OwnReason(zc.DomainError):
+    item: str
+    reason = "sold_out"
+
+
+def with_field(kind: object, name: str = "value") -> type:
+    return make_dataclass("Odd", [(name, kind)], bases=(zc.DomainError,))
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "value"),
+    [("message", str, "no"), ("details", dict[str, int], {"left": 1}), ("details", Any, {}), ("reason", str, "late")],
+)
+def test_field_may_have_the_name_and_the_type_of_an_attribute_of_the_base(name: str, kind: Any, value: Any) -> None:
+    odd = with_field(kind, name)
+    assert zc.declare_raft_types(refusals=odd).own_refusal(zc.DomainError(*parts_of(odd(value)))) == odd(value)
 
 
 def declare_for_a_class(refusals: Any) -> None:
@@ -373,6 +388,11 @@ def declare_for_a_class(refusals: Any) -> None:
         (Closed | Orders.Closed, r"test_refusals.Closed and \S+Orders.Closed have the same name"),
         (with_field(list[IPv4Address]), "Odd.value: a refusal cannot carry"),
         (with_field(Offer | Buy), "Odd.value: a refusal cannot carry"),
+        (with_field(Enum("Rate", {"HALF": 0.5})), "an enum of texts or of integers"),
+        (with_field(str, "details"), "Odd.details would arrive as a dict"),
+        (with_field(list[str], "details"), "Odd.details would arrive as a dict"),
+        (with_field(str | None, "message"), "Odd.message would arrive as a str"),
+        (OwnReason, "OwnReason has the class attribute reason"),
         (with_field("Missing"), "a field of the refusal Odd cannot be resolved"),
         ([Closed, SoldOut], r"as in refusals=SoldOut \| Closed, not a list"),
         (Closed | KeyError, "not KeyError"),
