@@ -12,7 +12,8 @@ from ..plain import SCALARS, Problem, shown
 from ..shapes import Shape
 from ._capture import Capture
 from ._declared import declared_name, form_of, is_class_type
-from ._forms import Namesake, classes_in, form_of_shape, path_of_problem, shape_of
+from ._form_shapes import form_of_shape, shape_of
+from ._forms import Namesake, classes_in, path_of_problem
 from ._slices import MAX_STEP_VALUES, Loader, Shared, Writer
 from .compare import contents
 
