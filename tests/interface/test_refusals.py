@@ -88,6 +88,7 @@ ERRORS: dict[str, Callable[[], zc.DomainError]] = {
     "derived": lambda: ClosedToday("it is Sunday"),
     "constructor": lambda: OwnConstructor("pear"),
     "plain": lambda: zc.DomainError("sold_out", "none is left", {"left": 0}),
+    "telephone": lambda: zc.DomainError("call_failed", "nobody answers"),
 }
 DECLARED = ["message", "dataclass", "inherited", "attrs"]
 
@@ -199,6 +200,13 @@ def test_refusal_without_a_class_needs_no_declaration(application: Any, buy: Any
         for error in refusals_on_every_route(cluster, buy("plain"), ask("plain")):
             assert_is_like(error, ERRORS["plain"]())
             assert notes_of(error) == []
+
+
+@both_levels
+def test_refusal_with_the_reason_call_failed_is_not_taken_for_a_bug(application: Any, buy: Any, ask: Any) -> None:
+    with Cluster(application) as cluster:
+        for error in refusals_on_every_route(cluster, buy("telephone"), ask("telephone")):
+            assert_is_like(error, ERRORS["telephone"]())
 
 
 @both_levels
@@ -322,7 +330,7 @@ SENT_BY_0_8_0 = {
 }
 
 
-@pytest.mark.parametrize("how", ERRORS)
+@pytest.mark.parametrize("how", SENT_BY_0_8_0)
 def test_refusal_has_the_bytes_that_0_8_0_sends(how: str) -> None:
     assert REFUSAL.encode(parts_of(ERRORS[how]())) == SENT_BY_0_8_0[how]
 
