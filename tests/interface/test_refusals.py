@@ -240,10 +240,10 @@ def test_refusal_is_the_same_in_json_whether_or_not_it_is_declared(refusals: Any
 
 
 def test_refusal_of_a_previous_application_has_the_class_that_the_new_one_declares() -> None:
-    old_kind = make_dataclass("Replaced", [("item", str), ("shelf", int)], bases=(zc.DomainError,))
+    old_kind = make_dataclass("Replaced", [("item", str)], bases=(zc.DomainError,))
 
     def refuse(state: dict[str, int], call: object) -> None:
-        raise old_kind("pear", 4)
+        raise old_kind("pear")
 
     old = shop(old_kind).replace(state=lambda: zc.FunctionStateMachine({}, refuse), query=refuse)
     new = SHOP.replace(version=2, previous=old, migrate=lambda state, context: state)

@@ -418,6 +418,49 @@ def test_release_whose_calls_have_not_only_grown_is_refused(monkeypatch: pytest.
     assert "pass previous=1 " in str(refused.value)
 
 
+WITH_FIELDS = [
+    (
+        "class NoOrder(zc.DomainError):\n    pass\n",
+        "class Shop(enum.Enum):\n    OPEN = enum.auto()\n    CLOSED = enum.auto()\n"
+        "@dataclass\nclass NoOrder(zc.DomainError):\n    who: str\n    shop: Shop\n    hint: list[str] | str = ''\n",
+    ),
+    ("NoOrder(message=command.owner)", "NoOrder(command.owner, Shop.CLOSED)"),
+]
+"""Gives the refusal fields. Only a refusal can have the type of the last one."""
+
+
+@pytest.mark.parametrize(
+    ("edit", "change"),
+    [
+        (("    CLOSED =", "    BUSY = enum.auto()\n    CLOSED ="), "refusal NoOrder.shop has another value for CLOSED"),
+        (("    hint:", "    advice:"), "refusal NoOrder.hint was removed"),
+        (("    who: str\n", "    who: str\n    left: int\n"), "refusal NoOrder.left is new, and has no"),
+        (("who: str", "who: int"), "refusal NoOrder.who has changed its type from str to int"),
+        (("list[str] | str", "list[int] | str"), "refusal NoOrder.hint has changed its type"),
+    ],
+)
+def test_release_whose_refusal_has_not_only_grown_is_refused(
+    monkeypatch: pytest.MonkeyPatch, edit: Edit, change: str
+) -> None:
+    with pytest.raises(ValueError, match=f"compared with previous, {change}"):
+        release(monkeypatch, [*WITH_FIELDS, edit], previous=release(monkeypatch, WITH_FIELDS))
+
+
+def test_refusal_that_has_grown_arrives_with_the_values_of_the_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    growth = [
+        ("    CLOSED = enum.auto()\n", "    CLOSED = enum.auto()\n    BUSY = enum.auto()\n"),
+        ("str = ''\n", "str = 'ask'\n    left: int = 0\n"),
+    ]
+    old = release(monkeypatch, WITH_FIELDS)
+    new = release(monkeypatch, [*WITH_FIELDS, *growth], previous=old)
+
+    with Cluster(old.application) as cluster:
+        cluster.restart(1, new.application)
+        with pytest.raises(new.NoOrder) as refused:
+            cluster.at(1).propose(new.Pay("anna"))
+    assert refused.value == new.NoOrder("anna", new.Shop.CLOSED, hint="", left=0)
+
+
 class Deploy:
     """A cluster that goes from one release to another, with a client of each for every member."""
 

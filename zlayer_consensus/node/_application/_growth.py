@@ -9,7 +9,7 @@ from ..._encoding.shapes import Change, changes
 
 
 def check_growth(old: RaftTypes, new: RaftTypes, previous_version: int) -> None:
-    """Check that the commands, queries and results of a release can do what those of an earlier one can.
+    """Check that the commands, queries, results and refusals of a release can do what those of an earlier one can.
 
     :param previous_version: the number that can replace the release's ``previous`` once it is not needed any more.
     :raises ValueError: if they cannot.
@@ -17,8 +17,8 @@ def check_growth(old: RaftTypes, new: RaftTypes, previous_version: int) -> None:
     for change in _changes_of_calls(old, new):
         if not change.compatible:
             raise ValueError(
-                f"compared with previous, {change.sentence}. Commands, queries and results can only grow, because "
-                "clients have them: a class may gain fields with defaults, and a union or an enum new members. "
+                f"compared with previous, {change.sentence}. Commands, queries, results and refusals can only grow, "
+                "because clients have them: a class may gain fields with defaults, and a union or an enum new members. "
                 "To change a class that is also a part of the state, keep it as it was for callers, and give the state "
                 "a class of its own (docs/howto/machine-changes.rst). If the cluster's version has risen already, "
                 f"pass previous={previous_version} instead of the copy"
@@ -40,5 +40,7 @@ def _changes_of_calls(old: RaftTypes, new: RaftTypes) -> Iterator[Change]:
 
     declared_now = new.shapes_of_calls()
     for path, before in old.shapes_of_calls().items():
-        if path in declared_now:  # a local query may be removed, because its callers are a part of the release
+        # A local query may be removed, because its callers are a part of the release. So may a refusal, which then
+        # arrives as a plain DomainError.
+        if path in declared_now:
             yield from changes(before, declared_now[path], path, defaults_are_sent=True)
