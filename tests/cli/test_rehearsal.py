@@ -69,6 +69,34 @@ class RehearsalTests(CheckTestCase):
         self.assertRegex(found.stdout, "warning .* not compared .* ended by signal 9: last words")
         self.assertNotIn("can use", found.stdout)
 
+    def check_in_directory(self, source: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run ``check`` on a module in the current directory, which has this code beside the good application."""
+        (self.root / "shop.py").write_text(f"from {new.__name__} import application\n{source}")
+        # With -P, the current directory is not in the path from the start, as with the installed program.
+        command = [sys.executable, "-P", "-m", "zlayer_consensus.cli", "check", "shop:application", str(self.backup())]
+        environment = child_environment() | variables
+        return subprocess.run(
+            command, cwd=self.root, env=environment, capture_output=True, text=True, check=False, timeout=60
+        )
+
+    @pytest.mark.slow
+    def test_second_process_starts_as_the_first_did_before_it_imported_the_application(self) -> None:
+        (self.root / "work").mkdir()
+        (self.root / "token.py").write_text("")  # it must not hide the module of the standard library
+        found = self.check_in_directory("import os\nos.chdir('work')\nos.environ.pop('SECRET')", SECRET="1")
+        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+
+    @pytest.mark.slow
+    def test_check_does_not_wait_for_a_program_that_the_second_process_has_started(self) -> None:
+        # The program inherits standard error, and ends after the first process.
+        source = (
+            "import os, subprocess\n"
+            f"if os.getppid() != {os.getpid()}:\n"
+            "    subprocess.Popen(f'while kill -0 {os.getppid()}; do sleep 0.1; done', shell=True)\n"
+        )
+        found = self.check_in_directory(source)
+        self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
+
     @pytest.mark.slow
     def test_check_of_a_node_prints_the_time_or_the_traceback(self) -> None:
         code, output = self.check_node(GOOD)

@@ -15,7 +15,7 @@ import subprocess
 import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from .. import daemon  # which imports its modules when they are used
 from ..node import ReleaseCheck
@@ -23,23 +23,44 @@ from ..storage import BackupFile
 from ._application import import_application
 
 
-def compare_with_second_process(first: ReleaseCheck, name: str, backup: BinaryIO) -> ReleaseCheck:
+class Surroundings(NamedTuple):
+    """The working directory and the environment for the second process."""
+
+    directory: str
+    environment: dict[str, str]
+
+
+def present_surroundings() -> Surroundings:
+    """Return those of this process, with its module search path. Importing the application may change all three."""
+    return Surroundings(os.getcwd(), {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)})
+
+
+def compare_with_second_process(first: ReleaseCheck, name: str, backup: BinaryIO, start: Surroundings) -> ReleaseCheck:
     """Migrate a backup again, with another hash seed; return ``first`` with what that has shown.
 
     :param first: the result of this process, whose migration has succeeded.
     :param name: that of the application.
+    :param start: the surroundings in which this process has begun to import it.
     """
     gc.collect()  # the scratch state has reference cycles, and memory need not hold two
-    environment = {**os.environ, "PYTHONHASHSEED": "random", "PYTHONPATH": os.pathsep.join(sys.path)}
+    environment = {**start.environment, "PYTHONHASHSEED": "random"}
     with TemporaryDirectory(".tmp", "zconsensus-") as directory:
         result = Path(directory, "result.json")
-        command = [sys.executable, "-m", __name__, name, str(result)]
-        # The application would only print the same again.
-        ended = subprocess.run(
-            command, stdin=backup, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, env=environment, check=False
-        )
-        if ended.returncode != 0 or not result.exists():
-            return first._replace(untried=(_why_untried(ended),))
+        errors = Path(directory, "errors.txt")
+        # With -P, the user's modules do not hide those that this one imports.
+        command = [sys.executable, "-P", "-m", __name__, name, str(result)]
+        # A pipe would stay open for as long as any program runs that the application has started.
+        with errors.open("wb") as stderr:
+            exit_code = subprocess.call(
+                command,
+                stdin=backup,
+                stdout=subprocess.DEVNULL,  # the application would only print the same again
+                stderr=stderr,
+                cwd=start.directory,
+                env=environment,
+            )
+        if exit_code != 0 or not result.exists():
+            return first._replace(untried=(_why_untried(exit_code, errors.read_bytes()),))
         second = json.loads(result.read_text(encoding="utf-8"))
 
     if second["error"]:
@@ -53,14 +74,14 @@ def compare_with_second_process(first: ReleaseCheck, name: str, backup: BinaryIO
     return first
 
 
-def _why_untried(ended: subprocess.CompletedProcess[bytes]) -> str:
-    if ended.returncode < 0:
-        how = f"was ended by signal {-ended.returncode}"
+def _why_untried(exit_code: int, errors: bytes) -> str:
+    if exit_code < 0:
+        how = f"was ended by signal {-exit_code}"
     else:
-        how = f"has exited with {ended.returncode}"
+        how = f"has exited with {exit_code}"
     text = f"the migration was not compared with that of a second process, because that {how}"
 
-    lines = ended.stderr.decode(errors="replace").strip().splitlines()
+    lines = errors.decode(errors="replace").strip().splitlines()
     if lines:
         text += f": {lines[-1]}"
     return text
