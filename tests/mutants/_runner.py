@@ -26,8 +26,6 @@ __all__ = ["Result", "RunFailed", "kill_all", "run"]
 
 PACKAGE = "zlayer_consensus"
 SIMULATE = f"{PACKAGE}.testing.simulate"
-STORE = "tests.kv.simulation._coordination:scenario"
-"""The scenario of a mutant that names none: the key-value store, with its leases, watches and locks."""
 CAUGHT = {10: "safety", 11: "liveness", 12: "crash"}
 """The simulator's exit codes that mean that a seed failed."""
 _PASSED, _VACUOUS = 0, 13
@@ -83,7 +81,7 @@ def run(mutant: Mutant, *, known: int, last: int, jobs: int, timeout: float) -> 
             verdict = "survived" if _test_passes(copy, mutant.test, timeout) else "test"
             verdict = verdict if _test_passes(ROOT, mutant.test, timeout) else "unrelated"
             return Result(mutant, verdict, time.monotonic() - started, 0)
-        scenario = ("--scenario", mutant.scenario or STORE)
+        scenario = ("--scenario", mutant.scenario) if mutant.scenario else ()
         options = ["--first", "--no-shrink", *scenario, "--seeds"]
         code, output = _simulate(copy, [*options, str(known), "--jobs", "1"], timeout) if known else (_PASSED, "")
         if code not in CAUGHT:
