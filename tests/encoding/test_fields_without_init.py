@@ -1,7 +1,9 @@
 """A field with ``init=False`` is never saved. It may be derived from the others."""
 
 import itertools
+from collections import defaultdict
 from dataclasses import dataclass, field, make_dataclass
+from decimal import Decimal
 from typing import Any
 
 import attrs
@@ -54,6 +56,33 @@ def test_derived_field_is_legal_and_is_not_saved() -> None:
     machine.state["a"].jobs.append("print")
     machine.state["a"].known.add("print")
     assert b"known" not in snapshot_as_a_node_takes_it(machine)
+
+
+@dataclass
+class Prices:
+    prices: list[tuple[str, Decimal]] = field(default_factory=list)
+    by_item: dict[str, list[Decimal]] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.by_item = defaultdict(list)
+        for item, price in self.prices:
+            self.by_item[item].append(price)
+
+
+@pytest.mark.parametrize("snapshot", [FunctionStateMachine.snapshot, snapshot_as_a_node_takes_it])
+def test_derived_defaultdict_has_to_come_back_exactly_like_a_dict(snapshot: Any) -> None:
+    machine = machine_of(Prices)
+    state = machine.state["a"] = Prices([("fig", Decimal("1.0")), ("pear", Decimal(2))])
+    snapshot(machine)
+
+    state.by_item["fig"][0] = Decimal("1.00")
+    with pytest.raises(ConversionError, match=r"by_item: it has init=False.*would come back"):
+        snapshot(machine)
+
+    del state.by_item["fig"]
+    state.by_item["fig"].append(Decimal("1.0"))
+    with pytest.raises(ConversionError, match="by_item: it has init=False.*would not come back in its place"):
+        snapshot(machine)
 
 
 @dataclass

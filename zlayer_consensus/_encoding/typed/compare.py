@@ -66,6 +66,17 @@ def _compare(before: Any, after: Any, active: set[int], exact: bool) -> Iterator
             is_same = before == after
         if not is_same:
             raise Problem(f"{shown(before)} would come back as {shown(after)}")
+        if isinstance(before, dict):
+            yield from _compare_subclass_of_dict(before, after, active, exact)
+
+
+def _compare_subclass_of_dict(before: Any, after: Any, active: set[int], exact: bool) -> Iterator[None]:
+    """Compare what ``==`` overlooks in a derived ``defaultdict`` or the like, above all the order of its keys."""
+    if id(before) in active:
+        return
+    active.add(id(before))
+    yield from _compare(dict(before), dict(after), active, exact)
+    active.remove(id(before))
 
 
 def _in_part(problem: Problem, kind: type, step: Any) -> Problem:
