@@ -7,6 +7,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field, make_dataclass, replace
 from decimal import Decimal
 from itertools import count
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,7 +19,7 @@ from zlayer_consensus.replicated._fields._migration import MigrationFailed
 
 from ._kit import Member, Scripted
 
-__all__ = ["replace"]  # scripts use it
+__all__ = ["Path", "replace"]  # scripts use them
 
 
 def item(*attributes: tuple[Any, ...], frozen: bool = False) -> Any:
@@ -65,6 +66,13 @@ class DefaultTests(SynchronousTestCase):
         new.run("self.holds['A2'] = self.HOLD('bert'); self.holds['A3'] = self.HOLD('cleo', 60)")
         for member in new, Member(old.cls, new):
             self.assertEqual(member.ask("r = [each.ttl for each in self.holds.values()]"), "[60, 120, 60]")
+
+    def test_a_path_can_be_stored_and_can_be_added_as_an_attribute(self) -> None:
+        old = started(seats(item(CUSTOMER), files=(list[Path], list)), f"{ANNA}; self.files.append(Path('a/b'))")
+        new = Member(seats(item(CUSTOMER, ("ticket", Path | None, None)), files=(list[Path], list)), old)
+        new.run("self.holds['A1'].ticket = Path('c')")
+        state = Member(new.cls, new).state()
+        self.assertEqual((state.files, state.holds["A1"].ticket), ([Path("a/b")], Path("c")))
 
     def test_another_default_changes_no_stored_field(self) -> None:
         new = Member(release(limit=(int, lambda: 2)), Member(release(limit=(int, lambda: 1))))

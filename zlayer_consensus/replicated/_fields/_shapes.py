@@ -69,7 +69,12 @@ class Difference:
         kind, *before = self._recorded[old]
         new_kind, *after = self._declared[new]
         is_same = kind == new_kind and len(before) == len(after)
-        if not is_same or (kind == "union" and (before[0] != after[0] or before[1].keys() != after[1].keys())):
+        if is_same and kind == "union":
+            is_same = before[0] == after[0] and before[1].keys() == after[1].keys()
+        elif is_same and kind == "custom":
+            is_same = before == after
+
+        if not is_same:
             types = f"from {type_text(self._recorded, old)} to {type_text(self._declared, new)}"
             self.other.append(f"{path} has changed its type {types}")
         elif kind == "class":
@@ -79,7 +84,7 @@ class Difference:
         elif kind == "union":
             for tag, node in before[1].items():
                 self._compare(node, after[1][tag], f"{path}.{tag}")
-        else:
+        elif kind != "custom":
             for node, other in zip(before, after, strict=True):
                 self._compare(node, other, path if kind == "optional" else f"{path}[...]")
 
@@ -125,7 +130,7 @@ class Difference:
                 rest = [{name: [self._copy(node), default] for name, (node, default) in rest[0].items()}]
             elif kind == "union":
                 rest = [rest[0], {tag: self._copy(node) for tag, node in rest[1].items()}]
-            elif kind not in ("enum", "flag", "literal"):
+            elif kind not in ("enum", "flag", "literal", "custom"):
                 rest = list(map(self._copy, rest))
             self.extended[at] = [kind, *rest]
         return self._copies[new]
