@@ -81,7 +81,7 @@ def test_derived_defaultdict_has_to_come_back_exactly_like_a_dict(snapshot: Any)
 
     del state.by_item["fig"]
     state.by_item["fig"].append(Decimal("1.0"))
-    with pytest.raises(ConversionError, match="by_item: it has init=False.*would not come back in its place"):
+    with pytest.raises(ConversionError, match=r"by_item: it has init=False.*would not come back in its place"):
         snapshot(machine)
 
 

@@ -19,7 +19,7 @@ from ..._value_sizes import size_of
 from ..json import EXACT_NUMBERS, WrittenFloat
 from ..models import input_name, validated
 from ..plain import CONTAINERS, MAPPINGS, FieldProxy, Problem, Walk, check_number, make_container, real, shown
-from ._forms import ANY, OMITTED, Choice, Container, FixedTuple, Flags, Form, Optional, Record, Union
+from ._forms import ANY, OMITTED, Choice, Container, Custom, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
 """Types that JSON lacks, in the order in which they are tried. Times are in ISO 8601, and bytes in base64."""
@@ -72,6 +72,8 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
             return _member(form, _with_floats(value))
         case Flags(), _:
             return form.read(_with_floats(value))
+        case Custom(), _ if models is not _Models.INPUT:  # a model converts its input itself
+            return form.from_plain(_with_floats(value))
         case Record(), dict():
             return _record(form, value, models)
         case FixedTuple(), list() if len(value) == len(form.items):
@@ -197,6 +199,8 @@ def to_json(form: Form, value: Any) -> Any:
         return {tag: to_json(member, value)}
     if isinstance(form, Choice) and isinstance(value, Enum):
         return to_json(ANY, value.value)
+    if isinstance(form, Custom):
+        return to_json(ANY, form.to_plain(value))
     if isinstance(form, Record):
         converted = {}
         for name, field in form.fields.items():
