@@ -187,7 +187,7 @@ class OptionsTests(SynchronousTestCase):
             ("machine, ressource=None", "unexpected keyword argument 'ressource'"),
             ("machine, types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
             ("machine, resource='/app'", "resource must be a function of the node, not '/app'"),
-            ("machine()", "each node needs a state machine of its own: pass the class FunctionStateMachine"),
+            ("machine()", "each node needs a state machine of its own: pass a function that makes one"),
             ("{}", "an application needs a class, not {}"),
             ("dict", "cannot create its state machine (TypeError: dict does not provide IStateMachine"),
         ):

@@ -275,8 +275,13 @@ def _first_version(previous: object, migrate: object, version: int) -> int:
     else:
         raise TypeError(f"previous must be an Application, or the number of its version, not {previous!r}")
 
-    if not 0 < number < version:
-        raise ValueError(f"previous must have a version from 1 on that is lower than {version}, not {number}")
+    if number < 1:
+        raise ValueError(f"previous must have a version from 1 on, not {number}")
+    if number >= version:
+        raise ValueError(
+            f"previous must have a version that is lower than {version}, not {number}; give this release "
+            f"version={number + 1}"
+        )
     return number + 1
 
 
@@ -326,7 +331,8 @@ def _check_client_functions_are_used(arguments: dict[str, Any], types: RaftTypes
 
 def _check_machine_factory(state: Any) -> None:
     if IStateMachine.providedBy(state):
-        raise TypeError(f"each node needs a state machine of its own: pass the class {type(state).__qualname__}")
+        example = f"lambda: {type(state).__qualname__}(...)"
+        raise TypeError(f"each node needs a state machine of its own: pass a function that makes one, as in {example}")
     if not callable(state):
         raise TypeError(
             f"an application needs a class, not {state!r}. For a state and a function, pass "
