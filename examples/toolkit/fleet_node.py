@@ -51,7 +51,7 @@ def save_new_node(node_id, address, secret):
     """Write the node's files. After a crash or a power failure, STATE has all of them, or does not exist."""
     draft = STATE.with_suffix(".new")
     draft.mkdir(exist_ok=True)
-    (draft / SECRET.name).write_text(secret)
+    (draft / SECRET.name).write_text(f"{secret.strip()}\n")  # operators append a line to change the secret
     (draft / OPERATOR.name).write_text(secrets.token_hex(32))
     (draft / SETTINGS.name).write_text(json.dumps({"id": node_id, "address": address}))
     for path in (*draft.iterdir(), draft):

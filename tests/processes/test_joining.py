@@ -134,7 +134,8 @@ def machines(tmp_path: Path) -> Iterator[Fleet]:
 
 def test_cluster_grows_to_four_nodes_despite_a_token_used_twice_and_a_node_that_never_starts(machines: Fleet) -> None:
     machines.init()
-    secret = (machines.state("a") / "members.secret").read_text()
+    secret, after_its_line = (machines.state("a") / "members.secret").read_text().split("\n")
+    assert after_its_line == ""
 
     # Two machines present the same token. The one that gets the id 2 never starts.
     racing = {name: machines.start_joining(name) for name in "de"}
@@ -144,7 +145,7 @@ def test_cluster_grows_to_four_nodes_despite_a_token_used_twice_and_a_node_that_
         process.stdin.write(token)
         process.stdin.close()
     winner, loser = sorted(racing, key=lambda name: racing[name].wait(TIMEOUT))
-    assert (machines.state(winner) / "members.secret").read_text() == secret
+    assert (machines.state(winner) / "members.secret").read_text() == f"{secret}\n"
     assert (machines.state(winner) / "members.secret").stat().st_mode & 0o077 == 0
     assert "403: the token is wrong, has expired, or was used" in machines.log(loser)
     assert not machines.state(loser).exists()
