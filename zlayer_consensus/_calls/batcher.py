@@ -156,7 +156,7 @@ def _outcomes_of_items(outcome: Any, count: int) -> Sequence[object]:
 
     # A subclass is no list of results: ``propose_with_index`` gives a named tuple.
     if type(outcome) not in (list, tuple):
-        return _unknown_outcomes(f"the command has returned a value of type {type(outcome).__name__}", count)
+        return _unknown_outcomes(f"send, or its command, has returned a value of type {type(outcome).__name__}", count)
     if len(outcome) != count:
         return _unknown_outcomes(f"the command has returned a list of length {len(outcome)}", count)
     return list(outcome)
