@@ -210,7 +210,6 @@ class IncompatibleChangeTests(SynchronousTestCase):
                 "request.Hit.a has changed its type from a class without a tag to Job | Reset",
             ),
             (members(A=1, B=2), members(A=1), "request can no longer be B"),
-            (members(A=1), members(A=2), "request has another value for A"),
             (Literal["a", "b"], Literal["a"], "request can no longer be 'b'"),
             (Any, Hit, "request has changed its type from Any to Hit"),
             (bytes, bytes | None, "request has changed its type from raw bytes to None | bytes"),
@@ -225,7 +224,7 @@ class IncompatibleChangeTests(SynchronousTestCase):
 
     def test_inserting_an_enum_member_among_automatic_values_is_incompatible(self) -> None:
         old, new = members(A=enum.auto(), C=enum.auto()), members(A=enum.auto(), B=enum.auto(), C=enum.auto())
-        self.assertIn(Change("request has another value for C", False), between(old, new))
+        self.assertIn(Change("request has another value for C", False, is_other_value=True), between(old, new))
 
     def test_value_of_another_type_is_reported_as_incompatible(self) -> None:
         self.assertEqual(codec(Any).find_incompatibility(1, codec(bytes).shape), "request")

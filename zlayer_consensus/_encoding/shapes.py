@@ -39,10 +39,12 @@ class Change(NamedTuple):
 
     :param sentence: what has changed, beginning with the path of the field. It has no final period.
     :param compatible: whether every value of the old type still has the same encoding and the same meaning.
+    :param is_other_value: whether a member of an enum has another value, so that it may be read as another member.
     """
 
     sentence: str
     compatible: bool
+    is_other_value: bool = False
 
 
 def changes(old: Shape, new: Shape, path: str, *, defaults_are_sent: bool = False) -> list[Change]:
@@ -151,7 +153,7 @@ def _choices(before: dict[str, bytes], after: dict[str, bytes], path: str) -> It
         elif name not in before:
             yield Change(f"{path} can now be {name}", True)
         elif before[name] != after[name]:
-            yield Change(f"{path} has another value for {name}", False)
+            yield Change(f"{path} has another value for {name}", False, is_other_value=True)
 
 
 def _members(shape: Shape, position: int) -> dict[_Member, int]:
