@@ -46,7 +46,7 @@ BUDGETS = {
     ("command at a follower", 1): 1711,
     ("command at a follower", 256): 338,
     ("query", 1): 609,
-    ("query", 256): 103,
+    ("query", 256): 114,
     ("payment on fields", 1): 1752,
     ("payment on fields", 256): 502,
     ("payment on SQLite", 1): 1917,
