@@ -119,7 +119,7 @@ def test_application_runs_in_the_context_in_which_its_node_was_created(kind: Any
     def create() -> Any:
         tenant.set("anna")
         with localcontext(prec=6):
-            return kind(1, members(), tmp_path, function_application([], record, main=record))
+            return kind(1, members(), tmp_path, function_application([], lambda state, _: record(), main=record))
 
     async def use(node: aio.Node) -> None:
         async with node:

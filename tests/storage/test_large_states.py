@@ -222,10 +222,12 @@ class LargeSnapshotTests(SynchronousTestCase):
         """A field with ``init=False`` is not saved, so it must equal what the constructor would build."""
         indexed = Indexed(jobs())
         indexed.by_name["7"] = Job("other")
-        self.assertIn("state[0].by_name['7'].name: 'other' would come back as '7'", self.refused(indexed, Indexed))
+        error = self.refused(indexed, Indexed)
+        self.assertIn("state[0].by_name: it has init=False", error)
+        self.assertIn("by_name['7'].name: 'other' would come back as '7'", error)
         many = [Indexed(jobs(1)) for _ in range(MANY // 4)]
         many[-1].by_name.clear()
-        self.assertIn(f"state[0][{len(many) - 1}].by_name: 0 items", self.refused(many, list[Indexed]))
+        self.assertRegex(self.refused(many, list[Indexed]), rf"state\[0]\[{len(many) - 1}].by_name: .*by_name: 0 items")
 
     @pytest.mark.slow
     def test_snapshot_error_names_an_attribute_that_is_not_a_dataclass_field(self) -> None:

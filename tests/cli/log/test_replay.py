@@ -364,7 +364,8 @@ class DifferingMemberTests(ReplayTestCase):
         healed.machine.state.count = kept.machine.state.count = 99
         self.lend()
         self.cluster.run(library.LOAN_MS / 1000 + 3)
-        self.assertTrue(problems_of(self.node, "states_differ"))
+        # The two have the majority, so the correct member has handed over to one of them.
+        self.assertTrue(problems_of(self.cluster.leader(), "states_differ"))
 
         def state_of(node: ConsensusNode) -> Result:
             return self.replay("--state", source=self.root / f"node-{node.node_id}")

@@ -263,9 +263,18 @@ class AlarmTests(DigestCase):
         self.check_alarm(self.cluster.followers()[0])
 
     @pytest.mark.slow
-    def test_diverged_leader_raises_digest_alarm(self) -> None:
+    def test_successor_of_a_diverged_leader_raises_digest_alarm(self) -> None:
         self.start_cluster()
-        self.check_alarm(self.leader)
+        wrong = self.leader
+        wrong.machine.state["count"] = 3
+        self.write()
+        self.wait()
+        self.leader = self.cluster.leader()
+        self.assertIsNot(self.leader, wrong)
+
+        self.write()
+        self.wait()
+        self.assertIn(f"node-{wrong.node_id} differs from node-", digest_of(self.leader).alarm)
 
     @pytest.mark.slow
     def test_diverged_learner_raises_digest_alarm(self) -> None:
