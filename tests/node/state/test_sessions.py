@@ -28,13 +28,13 @@ def loaded(chunks: list[bytes]) -> SessionTable:
     return loader.table
 
 
-class SessionTableTests(SynchronousTestCase):
+class SessionTableTestCase(SynchronousTestCase):
     def setUp(self) -> None:
         self.table = SessionTable()
         self.settings = SessionSettings(ttl_ms=1000, max_sessions=3, window=4, reply_bytes=1 << 20)
 
-    def register(self, session: int, time_ms: int = 0) -> None:
-        self.table.register(session, time_ms, self.settings.encode())
+    def register(self, session: int, time_ms: int = 0, *, is_ordered: bool = False) -> None:
+        self.table.register(session, time_ms, self.settings.encode(is_ordered=is_ordered))
 
     def command(self, session: int, sequence: int, time_ms: int = 0, payload: bytes = b"p") -> Any:
         """Execute a command as the applier does; return ``"new"``, the kept reply, or the error's type."""
@@ -44,6 +44,8 @@ class SessionTableTests(SynchronousTestCase):
             return "new"
         return type(known) if isinstance(known, ConsensusError) else known
 
+
+class SessionTableTests(SessionTableTestCase):
     def test_retried_command_gets_stored_reply(self) -> None:
         """A command with a known session and sequence number must not be executed again (H-82)."""
         self.register(7)
@@ -93,6 +95,32 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIs(self.command(2, 1), SessionExpired)
         self.assertEqual([self.command(session, 2) for session in (1, 3, 4)], ["new"] * 3)
         self.assertEqual(len(self.table), 3)
+
+    def test_use_of_a_session_counts_although_no_time_has_passed_since_its_last_use(self) -> None:
+        self.register(1)
+        for session in range(2, 6):
+            self.assertEqual(self.command(1, session), "new")
+            self.register(session)
+
+    def test_session_expires_although_too_many_have_expired_to_remove_them_at_once(self) -> None:
+        self.settings = self.settings._replace(max_sessions=100)
+        for session in range(1, 101):
+            self.register(session)
+        self.assertIs(self.command(100, 1, time_ms=self.settings.ttl_ms + 1), SessionExpired)
+
+    def test_replica_loaded_from_a_snapshot_removes_expired_sessions_at_the_same_entries(self) -> None:
+        self.settings = self.settings._replace(max_sessions=100)
+        for session in range(1, 100):
+            self.register(session)
+        self.register(100, 500)
+
+        later = self.settings.ttl_ms + 1
+        replica = loaded(list(self.table.snapshot()))
+        for sequence in (1, 2):
+            replica = loaded(list(replica.snapshot()))
+            for table in (self.table, replica):
+                self.assertIsNone(table.look_up(100, sequence, later, b"p"))
+        self.assertEqual(len(replica), len(self.table))
 
     def test_unused_duplicate_session_expires_and_used_one_stays(self) -> None:
         """A retried registration leaves a session that no client uses (H-86)."""
@@ -202,6 +230,17 @@ class SessionTableTests(SynchronousTestCase):
         self.assertIsNone(copy.look_up(1, 2, 0, b"p"))
         self.assertEqual(self.command(1, 2), b"reply to 2")
 
+    def test_snapshot_keeps_a_reply_that_is_dropped_while_it_is_written(self) -> None:
+        self.settings = self.settings._replace(reply_bytes=1000)
+        self.register(1)
+        self.register(2)
+        self.table.keep(1, 1, b"p", 3, bytes(900))
+        chunks = self.table.snapshot()
+        self.assertIsNone(self.table.look_up(2, 1, 0, b"p"))
+        self.table.keep(2, 1, b"p", 4, bytes(200))
+        self.assertEqual(loaded(list(chunks)).look_up(1, 1, 0, b"p"), bytes(900))
+        self.assertIs(self.command(1, 1), ResultUnavailable)
+
     def test_session_table_survives_a_snapshot_round_trip(self) -> None:
         """The snapshot keeps order of use, window positions and settings, in chunks of bounded size (H-82, H-84)."""
         self.settings = SessionSettings(ttl_ms=1000, max_sessions=1000, window=50, reply_bytes=2 << 20)
@@ -232,6 +271,65 @@ class SessionTableTests(SynchronousTestCase):
         for payload in (b"", b"\x80", b"\x83\x01\x02\x03", b"\x84\x01\x02\x03\x00", b"\x84\x01\x02\x03\xf5"):
             with self.subTest(payload), self.assertRaises(ValueError):
                 decode_registration(payload)
+
+
+class OrderedSessionTests(SessionTableTestCase):
+    """The session in which a node numbers its own calls."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.register(7, is_ordered=True)
+
+    def test_overtaken_command_is_refused(self) -> None:
+        self.assertEqual([self.command(7, n) for n in (1, 3, 2)], ["new", "new", SessionSequenceStale])
+
+    def test_session_stays_ordered_at_the_writer_of_a_snapshot_and_at_its_reader(self) -> None:
+        self.command(7, 2)
+        copy = loaded(list(self.table.snapshot()))
+        for table in (self.table, copy):
+            self.assertIsInstance(table.look_up(7, 1, 0, b"p"), SessionSequenceStale)
+
+    def test_replies_are_kept_beyond_the_window_of_other_sessions(self) -> None:
+        for sequence in range(1, 3 * self.settings.window):
+            self.command(7, sequence)
+        self.assertEqual(self.command(7, 1), b"reply to 1")
+
+    def test_acknowledgement_drops_the_replies_up_to_its_sequence(self) -> None:
+        self.command(7, 5)
+        self.command(7, 6)
+        self.table.acknowledge(7, 5)
+        self.assertEqual([self.command(7, n) for n in (5, 6)], [SessionSequenceStale, b"reply to 6"])
+
+    def test_late_acknowledgement_does_not_make_an_applied_command_look_new(self) -> None:
+        self.command(7, 1)
+        self.command(7, 2)
+        self.table.acknowledge(7, 2)
+        self.table.acknowledge(7, 1)
+        self.assertIs(self.command(7, 2), SessionSequenceStale)
+
+    def test_acknowledgement_has_no_effect_on_a_session_that_is_not_ordered(self) -> None:
+        self.register(8)
+        self.command(8, 1)
+        self.table.acknowledge(8, 1)
+        self.assertEqual(self.command(8, 1), b"reply to 1")
+
+    def test_snapshot_ignores_an_acknowledgement_made_while_it_is_written(self) -> None:
+        self.command(7, 1)
+        chunks = self.table.snapshot()
+        self.table.acknowledge(7, 1)
+        self.assertEqual(loaded(list(chunks)).look_up(7, 1, 0, b"p"), b"reply to 1")
+
+    def test_longer_ttl_does_not_revive_a_session_that_has_refused_a_command_as_expired(self) -> None:
+        """Its node repeats the command in a new session, so a late copy in the old one would apply it twice."""
+        self.settings = self.settings._replace(max_sessions=100)
+        for session in range(8, 100):  # too many to remove them at once
+            self.register(session, is_ordered=True)
+        later = self.settings.ttl_ms + 1
+        self.assertIs(self.command(99, 1, later), SessionExpired)
+
+        self.settings = self.settings._replace(ttl_ms=10 * later)
+        self.register(100, later, is_ordered=True)
+        self.assertIs(self.command(99, 1, later), SessionExpired)
 
 
 class SessionTests(NodeTestCase):
