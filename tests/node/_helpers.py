@@ -7,9 +7,11 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus import Application, ConsensusNode
+from zlayer_consensus.network import Envelope, IRaftService, ProposeRequest, RpcReply, RpcRequest
 from zlayer_consensus.status import MembershipStatus, MemberStatus
 from zlayer_consensus.storage import MemStateMachine
 
@@ -35,6 +37,43 @@ def member_in(membership: MembershipStatus, node_id: int) -> MemberStatus:
     member = membership.member(node_id)
     assert member is not None
     return member
+
+
+@implementer(IRaftService)
+class ForwardSpy:
+    """Wraps a node to count the requests forwarded to it, and lets a test replace the response."""
+
+    def __init__(self, cluster: NodeCluster, node: ConsensusNode) -> None:
+        self.node = node
+        self.sizes: list[int] = []
+        self.bytes: list[int] = []
+        self.now = self.peak = 0
+        self.respond: Callable[[ProposeRequest], Deferred[RpcReply]] | None = None
+        cluster.network.attach(node.peer_address, self)
+        self.node_id = node.node_id
+
+    def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
+        self.node.raft_service.admit(envelope, kind)
+
+    def disconnected(self, envelope: Envelope) -> None:
+        """Do nothing."""
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        if not isinstance(request, ProposeRequest):
+            return self.node.raft_service.handle(envelope, request)
+        self.sizes.append(len(request.proposals))
+        self.bytes.append(sum(len(each.payload) for each in request.proposals))
+        self.now += 1
+        self.peak = max(self.peak, self.now)
+
+        def ended(result: Any) -> Any:
+            self.now -= 1
+            return result
+
+        respond: Callable[[Any], Deferred[RpcReply]] = self.respond or (
+            lambda each: self.node.raft_service.handle(envelope, each)
+        )
+        return respond(request).addBoth(ended)
 
 
 class UpgradeTestCase(SynchronousTestCase):

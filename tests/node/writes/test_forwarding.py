@@ -6,7 +6,6 @@ These are properties of one attempt, so the proposals have ``retry=False``.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar
@@ -16,9 +15,9 @@ import pytest
 from twisted.internet.defer import Deferred, fail
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
-from zope.interface import implementer
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, envelope_from, parts, propose_all
+from tests.node._helpers import ForwardSpy
 from zlayer_consensus.errors import (
     ClusterMismatch,
     DeadlineExceeded,
@@ -39,7 +38,6 @@ from zlayer_consensus.network import (
     Envelope,
     ForwardedOutcome,
     ForwardedProposal,
-    IRaftService,
     OperateRequest,
     ProposeReply,
     ProposeRequest,
@@ -54,43 +52,6 @@ from zlayer_consensus.storage import MemStateMachine
 propose_once = partial(propose_all, retry=False)
 PADDING = "p" * 300
 """Makes a full batch so large that it holds the next one back."""
-
-
-@implementer(IRaftService)
-class ForwardSpy:
-    """Wraps a node to count the requests forwarded to it, and lets a test replace the response."""
-
-    def __init__(self, cluster: NodeCluster, node: ConsensusNode) -> None:
-        self.node = node
-        self.sizes: list[int] = []
-        self.bytes: list[int] = []
-        self.now = self.peak = 0
-        self.respond: Callable[[ProposeRequest], Deferred[RpcReply]] | None = None
-        cluster.network.attach(node.peer_address, self)
-        self.node_id = node.node_id
-
-    def admit(self, envelope: Envelope, kind: type[RpcRequest]) -> None:
-        self.node.raft_service.admit(envelope, kind)
-
-    def disconnected(self, envelope: Envelope) -> None:
-        """Do nothing."""
-
-    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
-        if not isinstance(request, ProposeRequest):
-            return self.node.raft_service.handle(envelope, request)
-        self.sizes.append(len(request.proposals))
-        self.bytes.append(sum(len(each.payload) for each in request.proposals))
-        self.now += 1
-        self.peak = max(self.peak, self.now)
-
-        def ended(result: Any) -> Any:
-            self.now -= 1
-            return result
-
-        respond: Callable[[Any], Deferred[RpcReply]] = self.respond or (
-            lambda each: self.node.raft_service.handle(envelope, each)
-        )
-        return respond(request).addBoth(ended)
 
 
 def outcomes(cluster: NodeCluster, waiting: list[Deferred[Any]], seconds: float = 30.0) -> list[Any]:
