@@ -139,7 +139,6 @@ class OrderCases(OrderTestCase):
         self.failureResultOf(second, CancelledError)
         self.assertEqual(self.cluster.result(third), 3)
 
-    @pytest.mark.slow
     def test_call_too_far_above_the_oldest_open_one_waits_at_its_caller(self) -> None:
         self.patch(_ordered_calls, "ORDERED_WINDOW", 50)
         self.link(self.follower, self.leader).reply_loss = 1

@@ -51,6 +51,14 @@ class CommandCheckTests(NodeTestCase):
             cluster.error(write, QuotaExceeded)
         self.assertEqual(cluster.leader().machine.state, {})
 
+    def test_retry_of_an_applied_command_gets_its_result_although_the_check_refuses_it_by_now(self) -> None:
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1))
+        self.patch(self.cluster, "check_command", lambda node_id, _command: self.check(node_id, ["add", "large", 1]))
+        for node in (self.leader, self.follower):
+            self.assertEqual(self.cluster.result(node.propose(["add", "n", 1], session=session, sequence=1)), 1)
+            self.cluster.error(node.propose(["add", "n", 1], session=session, sequence=2), QuotaExceeded)
+
     def test_faulty_check_refuses_the_command_at_leader_and_follower_and_is_logged(self) -> None:
         for node in (self.leader, self.follower):
             error = self.cluster.error(node.propose(["add", "bug", 1]), CommandRefused)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import Enum
+from functools import partial
 from typing import Any
 
 import pytest
@@ -90,7 +91,10 @@ class ResultTestCase(SynchronousTestCase):
         self.follower = self.cluster.followers()[0]
 
     def ways(self) -> list[Callable[[Any], Any]]:
-        """Return functions that propose at a leader or a follower: without a session, in one, and as a retry."""
+        """Return functions that propose at a leader or a follower.
+
+        They use the node's own session, no session, or the caller's session, for a first attempt or for a retry.
+        """
 
         def in_session(node: ConsensusNode, again: ConsensusNode | None) -> Callable[[Any], Any]:
             session = self.cluster.result(self.leader.register_session())
@@ -108,6 +112,8 @@ class ResultTestCase(SynchronousTestCase):
         return [
             leader.propose,
             follower.propose,
+            partial(leader.propose, retry=False),
+            partial(follower.propose, retry=False),
             in_session(leader, None),
             in_session(follower, None),
             in_session(leader, follower),

@@ -168,6 +168,22 @@ class ClusterFaultTests(TimersTestCase):
         self.until_none_left()
         self.assertEqual([each.result for each in self.fired[4]], ["a"])
 
+    def test_timer_fires_at_a_leader_whose_log_was_longer_in_an_earlier_term(self) -> None:
+        old = self.start_cluster()
+        self.set("a", 200)
+        self.cluster.isolate(old)
+        lost = propose_all(old, [["b", None]] * 20, retry=False, timeout=1)
+        self.cluster.result(lost)
+        self.assertEqual(len(timer_entries(old)), 1)
+
+        new = self.cluster.leader([node.node_id for node in self.cluster.nodes.values() if node is not old])
+        self.cluster.network.heal()
+        self.cluster.settle()
+        self.cluster.result(new.transfer_leadership(old.node_id))
+        self.set("c", 200)
+        self.cluster.run(0.5)
+        self.assertEqual([each.result for each in self.fired[old.node_id]], ["a", "c"])
+
     def test_timer_fires_after_failed_leadership_transfer(self) -> None:
         leader = self.start_cluster()
         target = self.cluster.followers()[0]

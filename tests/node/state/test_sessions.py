@@ -462,6 +462,14 @@ class SessionTests(NodeTestCase):
             self.assertIn("not executed now, and whether an earlier attempt executed it is no longer known", str(error))
         self.assertEqual(self.leader.machine.state["n"], 1)
 
+    def test_registration_at_a_follower_has_the_limits_of_the_leader(self) -> None:
+        node_id = self.follower.node_id
+        self.cluster.stop(node_id)
+        follower = self.cluster.make(node_id, max_sessions=1)
+        session = self.cluster.result(self.leader.register_session())
+        self.cluster.result(follower.register_session())
+        self.assertEqual(self.cluster.result(self.leader.propose(["add", "n", 1], session=session, sequence=1)), 1)
+
     def test_session_limits_come_from_log_not_local_settings(self) -> None:
         """Replicas with different settings must expire the same sessions (H-83)."""
         cluster = NodeCluster(self, session_ttl_ms=60_000)

@@ -45,6 +45,7 @@ from zlayer_consensus.network import (
     RpcRequest,
 )
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.node._writes import _forward_server
 from zlayer_consensus.node._writes._forward_server import DuplicateFilter
 from zlayer_consensus.raft import AppendRequest, ConsensusConfig, HardState, RunId
 from zlayer_consensus.storage import MemStateMachine
@@ -203,7 +204,6 @@ class ForwardingTests(NodeTestCase):
         assert isinstance(second, DomainError)
         self.assertEqual((second.reason, second.details), ("why", {"key": 1}))
 
-    @pytest.mark.slow
     def test_forwarded_batches_are_limited_in_bytes(self) -> None:
         spy, node = self.watch(), self.follower
         limit = node._node.config.max_payload_bytes
@@ -492,6 +492,19 @@ class ForwardingTests(NodeTestCase):
         cluster.run(2)
         resume()
         self.assertTrue(found + cluster.result(late) == [str(n) * size for n in range(1, 9)], "a result is wrong")
+
+    def test_error_for_which_the_reply_has_no_room_is_an_unknown_outcome(self) -> None:
+        """The command was applied, so its caller must not be told that it had no effect."""
+        self.patch(_forward_server, "MAX_OUTCOME_BYTES", 2000)
+        self.cluster.error(self.follower.propose(["fail", "x" * 3000], retry=False), OutcomeUnknown)
+
+    def test_leader_waits_as_long_as_the_caller_and_not_for_its_own_proposal_timeout(self) -> None:
+        cluster = NodeCluster(self, proposal_timeout=0.1)
+        cluster.bootstrap(1, 2, 3)
+        cluster.settle()
+        cluster.network.default.delay = (0.1, 0.1)
+        write = cluster.followers()[0].propose(["add", "n", 1], timeout=5, retry=False)
+        self.assertEqual(cluster.result(write), 1)
 
     def test_leader_limits_concurrent_forwarded_operations(self) -> None:
         """The leader executes at most 64 operations at a time for other nodes, and refuses further ones (A-28)."""

@@ -12,7 +12,7 @@ from twisted.internet.defer import CancelledError
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
 from tests.node._helpers import OPERATIONS_WITH_TIMEOUT
 from zlayer_consensus import ConsensusNode
-from zlayer_consensus.errors import Overloaded
+from zlayer_consensus.errors import Overloaded, ProposalTooLarge
 from zlayer_consensus.raft import ReadIndexReply, ReadIndexRequest, RunId
 
 INVALID_TIMEOUTS: tuple[Any, ...] = (
@@ -70,6 +70,15 @@ class PendingLimitTests(NodeTestCase):
         self.cluster.result(first)
         self.cluster.result(second)
 
+    def test_calls_count_while_they_wait_for_the_first_session(self) -> None:
+        self.assert_has_room_for_two(self.follower, retry=True)
+
+    def test_command_may_have_exactly_max_proposal_bytes(self) -> None:
+        overhead = len(self.leader._types.encode_request(self.command)) - 400
+        largest = bytes(1000 - overhead)
+        self.cluster.result(self.leader.propose(("set", "key", largest), retry=False))
+        self.failureResultOf(self.leader.propose(("set", "key", largest + b"x"), retry=False), ProposalTooLarge)
+
     def test_cancelled_call_no_longer_counts(self) -> None:
         """It is cancelled while it is queued, or after it was sent or appended."""
         for node, retry, turns in product((self.leader, self.follower), (True, False), (0, 1)):
@@ -81,6 +90,15 @@ class PendingLimitTests(NodeTestCase):
             self.cluster.run(0.05)
             self.assertEqual(node.metrics().pending_proposals, 0)
             self.assert_has_room_for_two(node, retry=retry)
+
+
+class PendingCountTests(NodeTestCase):
+    settings: ClassVar = {"max_pending_proposals": 5}
+
+    def test_calls_count_while_they_wait_for_the_first_session(self) -> None:
+        calls = [self.follower.propose(["add", "n", 1]) for _ in range(6)]
+        self.failureResultOf(calls.pop(), Overloaded)
+        self.assertEqual([self.cluster.result(call) for call in calls], [1, 2, 3, 4, 5])
 
 
 class ReadLimitTests(NodeTestCase):

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.cases import ordered_calls
+from tests.kits.simulated_nodes.node_cluster import parts
+from zlayer_consensus.node._writes import _ordered_calls
 from zlayer_consensus.node._writes._ordered_calls import _ACKNOWLEDGE_EVERY
 
 
@@ -67,3 +69,13 @@ class AcknowledgementTests(WithStateMachine):
         self.assertEqual(self.leader.metrics().last.index, last + 2, "an acknowledgement should follow the command")
         self.assertNoResult(unanswered)
         self.assertEqual(self.cluster.result(unanswered), [_ACKNOWLEDGE_EVERY])
+
+    def test_replies_are_dropped_as_soon_in_a_new_session_as_in_the_first(self) -> None:
+        self.patch(_ordered_calls, "_ACKNOWLEDGE_EVERY", 5)
+        self.begin(max_sessions=1)
+        self.cluster.result(self.call(range(30)))
+        self.cluster.result(self.leader.register_session())  # which displaces the follower's
+        self.cluster.result(self.call(range(10)))
+        self.cluster.run(0.05)
+        session = parts(self.follower).calls._session
+        self.assertFalse(parts(self.leader).applied.sessions.has_applied(session, 1))

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError
 
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, envelope_from
 from zlayer_consensus.errors import (
     NotLeader,
     OutcomeUnknown,
@@ -61,6 +61,23 @@ class OutcomeTests(NodeTestCase):
         self.assertEqual(old.metrics().pending_proposals, 0)
         self.assertIsNone(self.cluster.result(old.propose(["set", "b", 1])))
         self.assertEqual(old.metrics().pending_proposals, 0)
+
+    def test_every_proposal_that_a_snapshot_covers_has_an_unknown_outcome(self) -> None:
+        cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
+        old = cluster.bootstrap(1, 2, 3)
+        cluster.settle()
+        before = old.metrics().last.index
+        cluster.isolate(old)
+        waiting = [old.propose(["set", "a", n], timeout=60.0, retry=False) for n in range(2)]
+
+        new = cluster.leader([node.node_id for node in cluster.followers()])
+        last = cluster.result(new.propose_with_index(["set", "b", 1], retry=False)).index
+        self.assertEqual(last, before + len(waiting), "the snapshot should end with the index of the last proposal")
+        cluster.result(new.snapshot())
+        cluster.run(0.1)
+        cluster.network.heal()
+        for each in waiting:
+            self.assertEqual(cluster.error(each, OutcomeUnknown).reason, "a snapshot replaced the entry")
 
     def test_proposal_committed_by_next_leader_succeeds(self) -> None:
         """The old leader lost its leadership but not the entry, so it still gets the result."""

@@ -7,7 +7,7 @@ from typing import Any, ClassVar, NamedTuple
 from msgspec.structs import replace
 from twisted.internet.defer import Deferred
 
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, parts
 from tests.node._helpers import ForwardSpy
 from zlayer_consensus.errors import (
     CommandRefused,
@@ -137,6 +137,17 @@ class UnansweredAttemptTests(HeldRequestsTestCase):
         first = self.next_request()
         self.refuse(self.next_request(), Overloaded("proposals", 1))
         self.answer(first, self.execute(first.request))
+        self.assertEqual(self.cluster.result(call), "a")
+
+    def test_refusal_of_a_repetition_does_not_discard_a_result_that_waits_for_its_entry(self) -> None:
+        call = self.append("a")
+        first = self.next_request()
+        repeated = self.next_request()
+        resume = parts(self.node).pauses.pause()  # as while it encodes its state
+        self.answer(first, self.execute(first.request))
+        self.assertNoResult(call)
+        self.refuse(repeated, Overloaded("proposals", 1))
+        resume()
         self.assertEqual(self.cluster.result(call), "a")
 
     def test_call_is_not_repeated_in_a_new_session(self) -> None:

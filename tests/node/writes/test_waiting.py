@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase
@@ -46,7 +46,6 @@ class WaitForLeaderTests(NodeTestCase):
         for each in writes.values():
             self.assertEqual([cluster.result(write) for write in each], list(range(1, 41)))
 
-    @pytest.mark.slow
     def test_writes_wait_until_leadership_transfer_completes(self) -> None:
         for at_leader in (True, False):
             leader = self.cluster.leader()
@@ -62,7 +61,6 @@ class WaitForLeaderTests(NodeTestCase):
             self.cluster.result(transfer)
             self.cluster.settle()
 
-    @pytest.mark.slow
     def test_writes_wait_until_leadership_transfer_has_failed(self) -> None:
         self.cluster.isolate(self.follower)
         transfer = self.leader.transfer_leadership(self.follower.node_id)
@@ -74,6 +72,28 @@ class WaitForLeaderTests(NodeTestCase):
         self.cluster.error(transfer)
         self.cluster.error(hurried, TransferInProgress)
         self.assertEqual([self.cluster.result(write) for write in writes], list(range(1, 41)))
+
+    def test_write_that_times_out_or_is_cancelled_while_it_waits_is_never_applied(self) -> None:
+        """That holds both on the node that wins the election and on the node that forwards to it."""
+        cluster = self.cluster
+        cluster.isolate(self.follower)  # so that the two cannot hold an election yet
+        cluster.crash(self.leader.node_id)
+        cluster.until(lambda: all(node.leader_id is None for node in cluster.nodes.values()))
+
+        patient = [count(node, 1, timeout=20)[0] for node in cluster.nodes.values()]
+        hurried = [node.propose(["set", "late", 1], retry=False, timeout=0.1) for node in cluster.nodes.values()]
+        unwanted = [node.propose(["set", "unwanted", 1], retry=False, timeout=20) for node in cluster.nodes.values()]
+        for write in hurried:
+            self.assertFalse(cluster.error(write).may_have_happened)
+        for write in unwanted:
+            write.cancel()
+            self.failureResultOf(write, CancelledError)
+
+        cluster.network.heal()
+        for write in patient:
+            cluster.result(write)
+        cluster.settle()
+        self.assertEqual(cluster.states(), [{"n": 2}] * 2)
 
     def test_write_that_the_old_leader_refuses_late_goes_to_the_new_one(self) -> None:
         cluster, network = self.cluster, self.cluster.network
