@@ -138,6 +138,11 @@ def test_field_that_a_later_release_has_added_is_not_set_in_an_old_entry_or_call
 
 
 @dataclass
+class Send:
+    address: Address = NOWHERE
+
+
+@dataclass
 class Relocate:
     address: Address = NOWHERE
 
@@ -145,12 +150,22 @@ class Relocate:
         """With this, decoding does not leave the default to the constructor."""
 
 
-@pytest.mark.parametrize("kind", [Move, Relocate])
+@pytest.mark.parametrize("kind", [Move, Relocate, Send])
 def test_call_that_lacks_a_field_keeps_its_bytes_whatever_is_set_in_the_default(kind: type) -> None:
     """Otherwise an older client would get ``CommandTooNew`` for a field that it does not know."""
     types = types_of(kind)
     call = cbor2.dumps({kind.__name__: {}})
     assert types.encode_request(types.client_command_codec.decode(call)) == call
+
+
+@pytest.mark.parametrize("kind", [Move, Relocate, Send])
+@pytest.mark.parametrize("address", [Address(), Address(city=""), NOWHERE], ids=["unset", "set", "the default"])
+def test_model_keeps_its_set_fields_if_it_equals_a_default_that_has_some(kind: Any, address: Address) -> None:
+    types = types_of(kind)
+    command = kind(address=address)
+    at_node = types.client_command_codec.decode(types.client_command_codec.encode(command))
+    for proposed in (command, at_node):
+        assert given(types.decode_request(types.encode_request(proposed)).address) == given(address)
 
 
 def test_member_that_lacks_a_field_refuses_it_only_if_it_is_set() -> None:
