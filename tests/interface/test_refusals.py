@@ -21,6 +21,7 @@ import zlayer_consensus as zc
 from tests.kits.real_nodes.served_node import served
 from tests.replicated.test_clients import post
 from zlayer_consensus import aio, blocking
+from zlayer_consensus._encoding.cbor import FEW_ITEMS
 from zlayer_consensus._encoding.refusals import REFUSAL, parts_of
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.testing import Cluster
@@ -299,6 +300,26 @@ def test_refusal_of_another_release_may_lack_a_field_with_a_default_and_have_a_f
     made = SHOP.types.own_refusal(zc.DomainError("Replaced", "", {"item": "pear", "since": 3}))
     assert made == Replaced("pear")
     assert made.details["since"] == 3
+
+
+TOO_LARGE = {name: list(range(FEW_ITEMS // 2)) for name in ("rows", "seats", "gates")}
+"""Each of these details could be sent alone."""
+
+
+def test_refusal_whose_details_are_too_large_is_plain_and_gets_no_defaults() -> None:
+    fields: Any = [(name, list[int], field(default_factory=list)) for name in TOO_LARGE]
+    kind = make_dataclass("Taken", fields, bases=(zc.DomainError,))
+    error = zc.DomainError(*parts_of(kind(**TOO_LARGE)))
+    assert error.details == {"not sent": "the details are too large"}
+    assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
+    assert "too large" in notes_of(error)[0]
+
+
+def test_refusal_without_fields_keeps_its_class_if_its_details_are_too_large() -> None:
+    error = zc.DomainError(*parts_of(Closed("Closed", "until noon", TOO_LARGE)))
+    made = SHOP.types.own_refusal(error)
+    assert type(made) is Closed
+    assert list(made.details) == ["not sent"]
 
 
 def test_field_that_the_constructor_does_not_take_arrives() -> None:

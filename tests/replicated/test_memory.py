@@ -107,7 +107,7 @@ def test_query_that_repeats_a_large_text_fails_early(kind: Any, script: str) -> 
 def test_refusal_that_repeats_a_large_text_loses_its_details() -> None:
     with Cluster(Fields, 1) as cluster, little_memory(), pytest.raises(zc.DomainError) as raised:
         cluster.propose(Methods.do("raise zc.DomainError('refused', 'why', {'texts': [TEXT] * MANY})"))
-    assert (raised.value.message, raised.value.details) == ("why", {})
+    assert (raised.value.message, raised.value.details) == ("why", {"not sent": "the details are too large"})
 
 
 @pytest.mark.slow
