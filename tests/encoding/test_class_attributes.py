@@ -63,6 +63,38 @@ class Point(NamedTuple):
     x: int = 0
 
 
+def class_with_cache(field_type: Any, *, frozen: bool) -> Any:
+    base = type("Priced", (), {"total": cached_property(id)})
+    return make_dataclass("Cart", [("prices", field_type)], bases=(base,), frozen=frozen)
+
+
+@pytest.mark.parametrize(
+    ("field_type", "frozen"),
+    [(int, False), (list[int], True), (Any, True), (tuple[set[int], ...], True), (class_with() | None, True)],
+)
+def test_cached_property_is_refused_where_an_instance_can_change(field_type: Any, frozen: bool) -> None:
+    """It could be assigned, or become stale. A member that has restarted would then compute another value."""
+    with pytest.raises(TypeError, match=r"Cart\.total is a cached_property.*@property"):
+        machine_of(class_with_cache(field_type, frozen=frozen))
+
+
+def test_cached_property_is_refused_in_a_frozen_model_whose_copies_would_keep_it() -> None:
+    class Cart(pydantic.BaseModel, frozen=True):
+        price: int
+
+        @cached_property
+        def total(self) -> int:
+            return self.price
+
+    with pytest.raises(TypeError, match=r"Cart\.total is a cached_property"):
+        machine_of(Cart)
+
+
+@pytest.mark.parametrize("field_type", [int, tuple[Point, ...], frozenset[Color] | None, Path])
+def test_cached_property_is_accepted_where_nothing_can_change(field_type: Any) -> None:
+    machine_of(class_with_cache(field_type, frozen=True))
+
+
 def test_refusal_shows_the_field_then_the_warning_then_class_var_and_names_every_attribute() -> None:
     with pytest.raises(TypeError) as caught:
         FunctionStateMachine(State(), lambda state, command: state.jobs.append(command))
@@ -97,7 +129,7 @@ def test_other_value_is_refused_in_a_nested_class_and_in_its_base(name: str, val
         *(None, True, 1, 1.5, 1j, Fraction(1, 3), Decimal(1), "a", b"a", Color.RED, UUID(int=1)),
         *(dt.date.min, dt.datetime.min, dt.time(), dt.timedelta(), dt.UTC, Path("a"), re.compile("a")),
         *(State, list[int], (1, ("a", frozenset({Color.RED}))), Point()),
-        *(lambda self: 1, property(id), staticmethod(len), cached_property(id), Logger()),
+        *(lambda self: 1, property(id), staticmethod(len), Logger()),
     ],
     ids=lambda value: type(value).__name__,
 )

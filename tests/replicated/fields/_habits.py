@@ -53,10 +53,6 @@ class Item:
     n: int = 0
     tags: list[str] = field(default_factory=list)
 
-    @functools.cached_property
-    def double(self) -> int:
-        return self.n * 2
-
 
 @dataclass(frozen=True)
 class Point:
@@ -412,7 +408,6 @@ DIFFERENT = {
     "self.g = dict.fromkeys('xy', []) ;; self.g['x'].append(1) ;; r = self.g": "{'x': [1], 'y': []}",
     "KEPT[:] = [self.d['a']] ;; KEPT[0].n = 9 ;; r = self.d['a'].n": "1",
     "KEPT[:] = [1]; self.ns = KEPT ;; KEPT.append(2) ;; r = self.ns": "[1]",
-    "r = self.d['a'].double; self.d['a'].n = 5 ;; r = self.d['a'].double": "10",
     "self.s.add(0) ;; r = list(self.s)": "[1, 2, 0]",
     "KEPT.clear() ;; KEPT.append(1); heapq.heapify(self.ns); r = KEPT": "[1, 1]",
     "try: heapq.heapify(self.ns)\nexcept TypeError: r = 'caught'": "'caught'",
