@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.errors import CallFailed, ConversionError
 from zlayer_consensus.replicated._fields import shape_of_fields
 from zlayer_consensus.replicated._fields._migration import MigrationFailed
 
@@ -57,6 +57,77 @@ def rename_customer(data: dict[str, Any]) -> None:
 CUSTOMER, BUYER = ("customer", str), ("buyer", str)
 ANNA = "self.holds['A1'] = self.HOLD('anna')"
 SOLD = (int, int)
+
+
+def with_constructor(script: str, *attributes: tuple[Any, ...], frozen: bool = False) -> Any:
+    """Return a class like :func:`item`, whose ``__post_init__`` runs a script."""
+    namespace = {"__post_init__": lambda self: exec(script, {"self": self})}
+    return make_dataclass("Hold", attributes, namespace=namespace, frozen=frozen)
+
+
+def without_init(name: str, kind: Any, default: object) -> tuple[Any, ...]:
+    return name, kind, field(init=False, default=default)
+
+
+class ConstructorTests(SynchronousTestCase):
+    """A later release must get each item as it was stored."""
+
+    TOKEN = ("token", str, "")
+    FILL_TOKEN = "import secrets; self.token = self.token or secrets.token_hex()"
+
+    def assert_unreadable(self, member: Member, text: str) -> None:
+        for call in (member.ask, member.run):
+            error = self.assertRaises((ConversionError, CallFailed), call, "r = list(self.holds.items())")
+            self.assertIn(text, str(error))
+            self.assertIn("migration", str(error))
+
+    def test_an_item_that_a_new_constructor_would_change_is_not_read(self) -> None:
+        old = started(seats(item(CUSTOMER)), ANNA)
+        new = Member(seats(with_constructor(self.FILL_TOKEN, CUSTOMER, self.TOKEN)), old)
+        self.assert_unreadable(new, "holds['A1']: a constructor changes")
+
+    def test_a_change_in_place_inside_a_nested_object_is_noticed(self) -> None:
+        def holds_of(hold: Any) -> Any:
+            return release(hold=hold, holds=(dict[str, list[hold]], dict))
+
+        tags = ("tags", list[str])
+        old = started(holds_of(item(tags)), "self.holds['A1'] = [self.HOLD(['b', 'a'])]")
+        new = Member(holds_of(with_constructor("self.tags.sort()", tags)), old)
+        self.assert_unreadable(new, "a constructor changes")
+
+    def test_a_key_that_a_new_constructor_would_change_is_not_read(self) -> None:
+        def keyed_by(hold: Any) -> Any:
+            return release(hold=hold, holds=(dict[hold, int], dict))
+
+        old = started(keyed_by(item(CUSTOMER, frozen=True)), "self.holds[self.HOLD('Anna')] = 1")
+        lower = "object.__setattr__(self, 'customer', self.customer.lower())"
+        new = Member(keyed_by(with_constructor(lower, CUSTOMER, frozen=True)), old)
+        self.assert_unreadable(new, "in a key: a constructor changes")
+
+    def test_a_migration_stores_what_a_new_constructor_fills_in(self) -> None:
+        old = started(seats(item(CUSTOMER)), ANNA)
+        hold = with_constructor(self.FILL_TOKEN, CUSTOMER, self.TOKEN)
+        new = Member(seats(hold, {"tokens": lambda data: None}), old)
+        token = new.ask("r = self.holds['A1'].token")
+        self.assertNotEqual(token, "''")
+        self.assertEqual(Member(new.cls, new).ask("r = self.holds['A1'].token"), token)
+
+    def test_an_item_that_a_new_constructor_leaves_as_it_is_can_be_read(self) -> None:
+        attributes = (CUSTOMER, ("seats", frozenset[str]), ("price", Decimal), ("ttl", int, 60))
+        script = "self.holds['A1'] = self.HOLD('anna', frozenset('abcdefg'), Decimal('1.10'), 5)"
+        old = started(seats(item(*attributes)), script)
+        new = Member(seats(with_constructor("self.customer = self.customer.lower()", *attributes[:-1])), old)
+        self.assertEqual(new.ask("r = self.holds['A1'].price"), "Decimal('1.10')")
+
+    def test_a_stored_attribute_is_not_replaced_by_its_default_once_it_has_init_false(self) -> None:
+        old = started(seats(item(CUSTOMER, ("visits", int, 0))), f"{ANNA}; self.holds['A1'].visits = 3")
+        new = Member(seats(item(CUSTOMER, without_init("visits", int, 0))), old)
+        self.assert_unreadable(new, "holds['A1'].visits: it has init=False")
+
+    def test_a_stored_attribute_may_get_init_false_if_the_constructor_derives_the_same_value(self) -> None:
+        old = started(seats(item(CUSTOMER, ("length", int, 0))), "self.holds['A1'] = self.HOLD('anna', 4)")
+        hold = with_constructor("self.length = len(self.customer)", CUSTOMER, without_init("length", int, 0))
+        self.assertEqual(Member(seats(hold), old).ask("r = self.holds['A1'].length"), "4")
 
 
 class DefaultTests(SynchronousTestCase):
