@@ -1,7 +1,7 @@
 """The public test kit: a cluster, a disk and a network in memory, and contract suites for the replaceable parts.
 
 - ``_cluster``, ``_calls``, ``_clients``, ``_sites``, ``_node_internals``: ``Cluster``, and the access to its nodes.
-- ``_replica_check``, ``_difference``, ``_in_place``: its checks of an application.
+- ``_replica_check``, ``_difference``, ``_in_place``, ``_enum_values``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
 - ``_contracts``, ``crashes``: test suites for replaceable parts.
 - ``simulation``, ``simulate``, ``pytest_plugin``, ``linearizability``: the simulator, its entry points, and its

@@ -191,7 +191,10 @@ def _key(form: Form, text: str, models: _Models) -> Any:
 
 
 def to_json(form: Form, value: Any) -> Any:
-    """Return a valid value as the types of JSON."""
+    """Return a valid value as the types of JSON.
+
+    :raises Problem: if two keys of a mapping have the same text, as ``1`` and ``"1"`` do.
+    """
     if isinstance(form, Optional) and value is not None:
         return to_json(form.other, value)
     if isinstance(form, Union) and type(value) in form.classes:
@@ -229,6 +232,8 @@ def _container_to_json(form: Form, value: Any) -> Any:
         json_item = to_json(item_form, item)
         if not isinstance(json_key, str):
             json_key = json.dumps(json_key)
+        if json_key in converted:
+            raise Problem(f"two keys would both be {shown(json_key)} in JSON")
         converted[json_key] = json_item
     return converted
 
@@ -255,5 +260,5 @@ def _text_size(value: object) -> int:
 
 
 def plain_to_json(value: Any) -> Any:
-    """Return a plain value as the types of JSON."""
+    """Return a plain value as the types of JSON. See :func:`to_json`."""
     return to_json(ANY, value)

@@ -11,7 +11,7 @@ import msgspec
 
 from ..._encoding import cbor
 from ..._encoding.annotations import hints_of_fields
-from ..._encoding.plain import dumps
+from ..._encoding.plain import Problem, dumps
 from ..._encoding.shapes import type_text
 from ..._encoding.typed import declared_name, plain_to_json
 from ...errors import DomainError
@@ -52,12 +52,20 @@ class Page(NamedTuple):
             key = stored
             if self.total is not None and kind not in ("list", "deque"):
                 key = plain_to_json(without_class(shape, nodes[0], from_key(stored)))
-            value = key if kind == "set" else plain_to_json(without_class(shape, at, loads(data)))
+            value = key if kind == "set" else _shown(without_class(shape, at, loads(data)))
             shown.append(
                 {"key": key if isinstance(key, str) or self.total is None else json.dumps(key), "value": value}
             )
         # This holds the GIL, and so the event loop. For a large value, json.dumps would take many times as long.
         return msgspec.json.encode({"total": self.total, "attributes": attributes, "items": shown}) + b"\n"
+
+
+def _shown(value: Any) -> Any:
+    """Return an item as the types of JSON. One that JSON cannot express must not hide the rest of its page."""
+    try:
+        return plain_to_json(value)
+    except Problem as problem:
+        return f"(it cannot be shown: {problem.reason})"
 
 
 class Pages:

@@ -14,6 +14,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 from .... import errors
+from ...._encoding.plain import Problem
 from ...._encoding.refusals import parts_of
 from ...._encoding.typed import has_long_json, plain_to_json
 from ...._http import ApiError, Head, HttpRefusal, HttpResponse, Response, to_json
@@ -196,5 +197,10 @@ def _native(error: ApiError) -> HttpResponse:
         message = f"{error.message[:_SHOWN]} (the rest of this refusal is too large for JSON)"
         value = {"code": error.code[:_SHOWN], "message": message, "attributes": {}, "kind": error.kind}
     elif error.kind:  # the details of an application can be any plain values
-        value |= {"kind": error.kind, "attributes": plain_to_json(error.attributes)}
+        value["kind"] = error.kind
+        try:
+            value["attributes"] = plain_to_json(error.attributes)
+        except Problem as problem:
+            value["attributes"] = {}
+            value["message"] = f"{error.message} (the details are left out: {problem.reason})"
     return HttpResponse(error.status, error.header_lines, to_json(value))

@@ -1,0 +1,131 @@
+"""A caller gets a result as it was returned, or an error: also with another release of its class, and in JSON."""
+
+from __future__ import annotations
+
+import enum
+import json
+from dataclasses import dataclass, field, make_dataclass
+from typing import Any
+
+import pytest
+
+import zlayer_consensus as zc
+from tests.kits.applications.functions import function_application
+from tests.kits.real_nodes.served_node import served
+from tests.replicated.test_clients import post
+from zlayer_consensus import blocking
+from zlayer_consensus.errors import ResultUnavailable
+from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing.simulation import simulate
+
+
+def release(*fields: tuple[str, Any, Any]) -> tuple[zc.Application, Any, Any]:
+    """Return an application whose calls return a ``Lease`` with these fields, and its command and its query."""
+    lease = make_dataclass("Lease", [("key", str), *fields])
+    result: Any = list[lease]  # type: ignore[valid-type]
+    take = make_dataclass("Take", [], bases=(zc.Command[result],))
+    find = make_dataclass("Find", [], bases=(zc.Query[result],))
+
+    def leases(state: object, call: object) -> list[Any]:
+        return [lease("door", *["anna"] * len(fields))]
+
+    types: Any = zc.declare_raft_types(take, client_commands=take, client_queries=find)
+    return function_application({}, leases, types=types, query=leases), take(), find()
+
+
+OWNER = ("owner", str, "")
+TENANT = ("tenant", str, "")
+
+
+def test_client_does_not_get_the_default_for_a_field_that_was_renamed() -> None:
+    at_members, _, _ = release(TENANT)
+    at_client, take, find = release(OWNER)
+    with Cluster(at_members, size=1) as cluster, cluster.client(at_client) as client:
+        with pytest.raises(zc.ConversionError, match="has 'tenant' and lacks 'owner'"):
+            client.query(find)
+        with pytest.raises(ResultUnavailable, match="has 'tenant' and lacks 'owner'"):
+            client.propose(take)
+
+
+@pytest.mark.parametrize(("sent", "known"), [([OWNER, TENANT], [OWNER]), ([OWNER], [OWNER, TENANT])])
+def test_client_gets_a_result_whose_class_has_only_grown_on_either_side(sent: Any, known: Any) -> None:
+    at_members, _, _ = release(*sent)
+    at_client, take, find = release(*known)
+    with Cluster(at_members, size=1) as cluster, cluster.client(at_client) as client:
+        assert client.query(find)[0].owner == "anna"
+        assert client.propose(take)[0].owner == "anna"
+
+
+def release_with_enum(members: str, where: str, version: int) -> zc.Application:
+    """Return an application with an enum that is numbered like ``auto()``, in a place that the log does not record."""
+    outcome: Any = enum.Enum("Outcome", members)  # type: ignore[misc]
+    kinds: Any = dict.fromkeys(PLACES, int) | {where: outcome}
+    take = make_dataclass("Take", [], bases=(zc.Command[kinds["response"]],))
+    find = make_dataclass("Find", [("like", kinds["query"])], bases=(zc.Query[kinds["result"]],))
+    taken = make_dataclass("Taken", [("how", kinds["refusal"])], bases=(zc.DomainError,))
+    types: Any = zc.declare_raft_types(take, client_commands=take, client_queries=find, refusals=taken)
+    return function_application({}, lambda state, command: 1, types=types, query=lambda *_: 1, version=version)
+
+
+PLACES = ("response", "query", "result", "refusal")
+
+
+@pytest.mark.parametrize("where", PLACES)
+def test_test_of_an_upgrade_refuses_an_enum_whose_members_have_other_values(where: str) -> None:
+    old = release_with_enum("TAKEN BUSY", where, version=1)
+    inserted = release_with_enum("TAKEN RENEWED BUSY", where, version=2)
+    with pytest.raises(ValueError, match="has another value for BUSY"):
+        simulate(old, upgrade_to=inserted, commands=lambda *_: None)
+
+    with Cluster(old) as cluster:
+        with pytest.raises(ValueError, match="has another value for BUSY"):
+            cluster.restart(1, inserted)
+        cluster.restart(1, release_with_enum("TAKEN BUSY RENEWED", where, version=2))
+        cluster.restart(1, old)
+
+
+MIXED: dict[Any, str] = {1: "number", "1": "text"}
+COLLISION = "two keys would both be '1'"
+
+
+@dataclass
+class Mixed(zc.Replicated):
+    rows: list[dict[Any, str]] = field(default_factory=lambda: [MIXED, {1: "number"}])
+
+    @zc.query
+    def first(self) -> dict[Any, str]:
+        return self.rows[0]
+
+    @zc.command
+    def pop(self) -> dict[Any, str]:
+        return self.rows.pop(0)
+
+    @zc.query
+    def refuse(self) -> None:
+        raise zc.DomainError("mixed", "look", {"row": MIXED})
+
+
+def test_keys_that_are_equal_in_json_are_refused_in_a_result_and_reported_in_a_refusal() -> None:
+    with served(zc.Application(Mixed)) as address:
+        with blocking.ApplicationClient(Mixed, [address], timeout=60) as client:
+            assert client.query(Mixed.first()) == MIXED
+
+        _, error = post(address, "calls/first", {})
+        assert COLLISION in error["message"]
+
+        _, error = post(address, "calls/pop", {})
+        assert error["code"] == ResultUnavailable.code
+        assert COLLISION in error["message"]
+
+        status, error = post(address, "calls/refuse", {})
+        assert (status, error["code"], error["attributes"]) == (409, "mixed", {})
+        assert COLLISION in error["message"]
+
+
+def test_page_of_a_field_says_which_item_json_cannot_show() -> None:
+    with Cluster(Mixed, size=1) as cluster:
+        cluster.query(Mixed.first())
+        machine: Any = cluster.node(1).machine
+        first, second = json.loads(machine.pages().page("rows", 0, 2).as_json())["items"]
+        assert COLLISION in first["value"]
+        assert second["value"] == {"1": "number"}
