@@ -168,6 +168,34 @@ def test_model_keeps_its_set_fields_if_it_equals_a_default_that_has_some(kind: A
         assert given(types.decode_request(types.encode_request(proposed)).address) == given(address)
 
 
+@dataclass(frozen=True)
+class Parcel:
+    address: Address = NOWHERE
+
+
+@dataclass(frozen=True)
+class Letter:
+    address: Address = NOWHERE
+
+    def __post_init__(self) -> None:
+        """With this, decoding does not leave the default to the constructor."""
+
+
+@pytest.mark.parametrize(
+    "default", [Parcel(), Parcel(Address(city="")), Parcel(Address()), Letter(), Letter(Address())]
+)
+def test_default_inside_a_default_is_recorded_as_by_0_8_0_and_keeps_its_set_fields(default: Any) -> None:
+    inner = type(default)
+    kind = make_dataclass("Post", [("item", inner, default)])
+    types = types_of(kind)
+    _, recorded = types.request_codec.shape[1][1]["item"]
+    assert cbor2.loads(recorded) == {}
+
+    for item in (default, inner(), inner(Address()), inner(Address(city=""))):
+        arrived = types.decode_request(types.encode_request(kind(item)))
+        assert given(arrived.item.address) == given(item.address)
+
+
 def test_member_that_lacks_a_field_refuses_it_only_if_it_is_set() -> None:
     at_member = types_of(OLD).client_command_codec
     at_client = types_of(NEW).client_command_codec
