@@ -63,36 +63,30 @@ class Point(NamedTuple):
     x: int = 0
 
 
-def class_with_cache(field_type: Any, *, frozen: bool) -> Any:
-    base = type("Priced", (), {"total": cached_property(id)})
-    return make_dataclass("Cart", [("prices", field_type)], bases=(base,), frozen=frozen)
+class Priced:
+    @cached_property
+    def total(self) -> list[int]:
+        return []
 
 
 @pytest.mark.parametrize(
-    ("field_type", "frozen"),
-    [(int, False), (list[int], True), (Any, True), (tuple[set[int], ...], True), (class_with() | None, True)],
+    "kind",
+    [
+        make_dataclass("Cart", [], bases=(Priced,)),
+        make_dataclass("Cart", [], bases=(Priced,), frozen=True),
+        attrs.make_class("Cart", [], bases=(Priced,)),
+        type("Cart", (Priced, pydantic.BaseModel), {}),
+    ],
+    ids=["dataclass", "frozen", "attrs", "model"],
 )
-def test_cached_property_is_refused_where_an_instance_can_change(field_type: Any, frozen: bool) -> None:
-    """It could be assigned, or become stale. A member that has restarted would then compute another value."""
+def test_cached_property_is_refused(kind: Any) -> None:
+    """It could be assigned, changed or stale. A member that has restarted would then have another value."""
     with pytest.raises(TypeError, match=r"Cart\.total is a cached_property.*@property"):
-        machine_of(class_with_cache(field_type, frozen=frozen))
+        machine_of(list[kind])
 
 
-def test_cached_property_is_refused_in_a_frozen_model_whose_copies_would_keep_it() -> None:
-    class Cart(pydantic.BaseModel, frozen=True):
-        price: int
-
-        @cached_property
-        def total(self) -> int:
-            return self.price
-
-    with pytest.raises(TypeError, match=r"Cart\.total is a cached_property"):
-        machine_of(Cart)
-
-
-@pytest.mark.parametrize("field_type", [int, tuple[Point, ...], frozenset[Color] | None, Path])
-def test_cached_property_is_accepted_where_nothing_can_change(field_type: Any) -> None:
-    machine_of(class_with_cache(field_type, frozen=True))
+def test_cached_property_that_a_property_hides_is_accepted() -> None:
+    machine_of(class_with((Priced,), total=property(id)))
 
 
 def test_refusal_shows_the_field_then_the_warning_then_class_var_and_names_every_attribute() -> None:

@@ -7,7 +7,7 @@ import runpy
 import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, assert_type
 
 import pytest
@@ -282,7 +282,7 @@ class Account:
     def __post_init__(self) -> None:
         object.__setattr__(self, "cents", int(self.cents))
 
-    @cached_property
+    @property
     def euros(self) -> float:
         return self.cents / 100
 
@@ -323,7 +323,7 @@ class FrozenInstanceTests(SynchronousTestCase):
     def test_timer_that_changes_a_frozen_instance_by_force_fails_the_test(self) -> None:
         self.assertIn("a timer has changed a frozen instance by force", self.failure(0))
 
-    def test_constructors_and_cached_properties_may_set_attributes(self) -> None:
+    def test_constructor_may_set_attributes(self) -> None:
         with Cluster(self.application(lambda state: state.update(a=Account(state["a"].euros + 1)))) as cluster:  # type: ignore[arg-type]
             for command in ("a", 1, 1):
                 cluster.propose(command)

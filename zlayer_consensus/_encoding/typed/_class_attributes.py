@@ -17,7 +17,7 @@ import attrs
 from ..annotations import annotations_of, is_annotated_as
 from ..models import is_model
 from ._declared import defaults_of, field_names, fields_without_init, is_class_type
-from ._forms import ANY, Container, Form, Record, forms_in
+from ._forms import Form, Record, forms_in
 
 _IMMUTABLE: Final = (
     type(None),
@@ -68,47 +68,29 @@ def check_class_attributes(form: Form, *, has_versions: bool = True) -> None:
     """Check that each class attribute in a form is a field, a descriptor, an immutable value or a ``ClassVar``.
 
     :param has_versions: whether a new field needs a new version of the application, as it does in a state machine.
-    :raises TypeError: if not. Also if a field with ``init=False`` has a default that can be changed, or if an instance
-        that can change has a ``cached_property``.
+    :raises TypeError: if not. Also if a field with ``init=False`` has a default that can be changed, or if a class
+        has a ``cached_property``.
     """
-    records = [each for each in forms_in(form) if isinstance(each, Record)]
-    for record in records:
-        _check_caches(record)
-
-    kinds = [each.kind for each in records]
+    kinds = [each.kind for each in forms_in(form) if isinstance(each, Record)]
     new_version = ", which needs a new version of the application" if has_versions else ""
     for kind in kinds:
         _check_defaults_without_init(kind, new_version)
+        _check_caches(kind)
 
     found = [each for kind in kinds for each in unsaved_class_attributes(kind)]
     if found:
         raise unsaved_error(found, _how_to_make_field(found[0]) + new_version)
 
 
-def _check_caches(record: Record) -> None:
-    """Refuse a cache that can be assigned or become stale. It is not saved, so a restart would change its value."""
-    kind = record.kind
+def _check_caches(kind: type) -> None:
+    """Refuse a cache. It can be assigned, changed or stale, and no snapshot would find that a restart changes it."""
     attributes = {name: value for base in reversed(kind.__mro__) for name, value in vars(base).items()}
-    caches = [name for name, value in attributes.items() if issubclass(type(value), cached_property)]
-    if not caches:
-        return
-
-    # Even a frozen model of pydantic accepts an assignment to a cache, and model_copy takes it along.
-    if record.is_model or any(map(_can_change, forms_in(record))):
-        raise TypeError(
-            f"{kind.__name__}.{caches[0]} is a cached_property, which is not saved, so a restart could give it another "
-            "value. Use @property instead, or a field if you assign to it. Only a frozen dataclass or attrs class "
-            "whose fields are immutable may have a cached_property"
-        )
-
-
-def _can_change(form: Form) -> bool:
-    """Return whether a value of a form may be mutable itself, whatever it contains."""
-    if isinstance(form, Record):
-        return form.mutable
-    if isinstance(form, Container):
-        return form.kind not in (tuple, frozenset)
-    return form is ANY
+    for name, value in attributes.items():
+        if issubclass(type(value), cached_property):
+            raise TypeError(
+                f"{kind.__name__}.{name} is a cached_property, which is not saved, so a restart could give it another "
+                "value. Use @property instead, or derive it in __post_init__. If you change it, make it a field"
+            )
 
 
 def _check_defaults_without_init(kind: type, new_version: str) -> None:
