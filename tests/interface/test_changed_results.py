@@ -122,6 +122,12 @@ def test_keys_that_are_equal_in_json_are_refused_in_a_result_and_reported_in_a_r
         assert COLLISION in error["message"]
 
 
+def test_texts_in_json_that_stand_for_equal_keys_are_refused() -> None:
+    codec = zc.declare_raft_types(dict[float, str]).request_codec
+    with pytest.raises(zc.ConversionError, match=r"the key '1\.0' equals an earlier one"):
+        codec.from_json({"1": "a", "1.0": "b"})
+
+
 def test_page_of_a_field_says_which_item_json_cannot_show() -> None:
     with Cluster(Mixed, size=1) as cluster:
         cluster.query(Mixed.first())

@@ -296,10 +296,25 @@ def test_refusal_whose_constructor_raises_at_the_caller_is_plain() -> None:
     assert "'left' must be > 0" in notes_of(error)[0]
 
 
-def test_refusal_of_another_release_may_lack_a_field_with_a_default_and_have_a_further_one() -> None:
-    made = SHOP.types.own_refusal(zc.DomainError("Replaced", "", {"item": "pear", "since": 3}))
-    assert made == Replaced("pear")
+def test_refusal_of_another_release_may_lack_a_field_with_a_default_or_have_a_further_one() -> None:
+    assert SHOP.types.own_refusal(zc.DomainError("Replaced", "", {"item": "pear"})) == Replaced("pear")
+
+    made = SHOP.types.own_refusal(zc.DomainError("SoldOut", "", {"item": "pear", "since": 3}))
+    assert made == SoldOut("pear")
     assert made.details["since"] == 3
+
+
+def test_refusal_with_a_renamed_field_is_plain_and_does_not_get_the_default() -> None:
+    error = zc.DomainError("Replaced", "", {"item": "pear", "substitutes": []})
+    assert SHOP.types.own_refusal(error) is error
+    assert "has 'substitutes' and lacks 'offers'" in notes_of(error)[0]
+
+
+def test_refusal_with_details_of_its_own_may_lack_a_field_with_a_default() -> None:
+    fields: Any = [("details", dict[str, int]), ("since", int, 0)]
+    kind = make_dataclass("Late", fields, bases=(zc.DomainError,))
+    made = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Late", "", {"days": 2}))
+    assert made == kind({"days": 2})
 
 
 TOO_LARGE = {name: list(range(FEW_ITEMS // 2)) for name in ("rows", "seats", "gates")}

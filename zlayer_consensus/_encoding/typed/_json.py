@@ -79,11 +79,7 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
         case FixedTuple(), list() if len(value) == len(form.items):
             return tuple(from_json(each, item, models) for each, item in zip(form.items, value, strict=True))
         case Container(), dict() if form.kind in MAPPINGS:
-            items = {
-                _key(form.key, key, models.as_instances()): _inside(f"[{shown(key)}]", form.item, item, models)
-                for key, item in value.items()
-            }
-            return make_container(form.kind, items)
+            return _mapping(form, value, models)
         case Container(), list() if form.kind not in MAPPINGS:
             if form.kind in (set, frozenset):
                 models = models.as_instances()
@@ -98,6 +94,16 @@ def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> An
 def check_json(form: Form, text: str) -> None:
     """Raise an exception unless JSON fits the form of a shape."""
     from_json(form, json.loads(text, **EXACT_NUMBERS), _Models.CHECKED)
+
+
+def _mapping(form: Container, value: dict[str, Any], models: _Models) -> Any:
+    items = {}
+    for text, item in value.items():
+        key = _key(form.key, text, models.as_instances())
+        if key in items:
+            raise Problem(f"the key {shown(text)} equals an earlier one")
+        items[key] = _inside(f"[{shown(text)}]", form.item, item, models)
+    return make_container(form.kind, items)
 
 
 def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
