@@ -78,10 +78,10 @@ def test_test_of_an_upgrade_refuses_an_enum_whose_members_have_other_values(wher
         simulate(old, upgrade_to=inserted, commands=lambda *_: None)
 
     with Cluster(old) as cluster:
-        with pytest.raises(ValueError, match="has another value for BUSY"):
-            cluster.restart(1, inserted)
         cluster.restart(1, release_with_enum("TAKEN BUSY RENEWED", where, version=2))
         cluster.restart(1, old)
+        with pytest.raises(ValueError, match="has another value for BUSY"):
+            cluster.restart(1, inserted)
 
 
 MIXED: dict[Any, str] = {1: "number", "1": "text"}
