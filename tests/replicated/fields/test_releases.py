@@ -69,11 +69,16 @@ def without_init(name: str, kind: Any, default: object) -> tuple[Any, ...]:
     return name, kind, field(init=False, default=default)
 
 
+def keyed_by(hold: Any, migrations: dict[Any, Any] | None = None) -> Any:
+    return release(migrations, hold=hold, holds=(dict[hold, int], dict))
+
+
 class ConstructorTests(SynchronousTestCase):
     """A later release must get each item as it was stored."""
 
     TOKEN = ("token", str, "")
     FILL_TOKEN = "import secrets; self.token = self.token or secrets.token_hex()"
+    LOWER = "object.__setattr__(self, 'customer', self.customer.lower())"
 
     def assert_unreadable(self, member: Member, text: str) -> None:
         for call in (member.ask, member.run):
@@ -96,12 +101,8 @@ class ConstructorTests(SynchronousTestCase):
         self.assert_unreadable(new, "a constructor changes")
 
     def test_a_key_that_a_new_constructor_would_change_is_not_read(self) -> None:
-        def keyed_by(hold: Any) -> Any:
-            return release(hold=hold, holds=(dict[hold, int], dict))
-
         old = started(keyed_by(item(CUSTOMER, frozen=True)), "self.holds[self.HOLD('Anna')] = 1")
-        lower = "object.__setattr__(self, 'customer', self.customer.lower())"
-        new = Member(keyed_by(with_constructor(lower, CUSTOMER, frozen=True)), old)
+        new = Member(keyed_by(with_constructor(self.LOWER, CUSTOMER, frozen=True)), old)
         self.assert_unreadable(new, "in a key: a constructor changes")
 
     def test_a_migration_stores_what_a_new_constructor_fills_in(self) -> None:
@@ -119,15 +120,47 @@ class ConstructorTests(SynchronousTestCase):
         new = Member(seats(with_constructor("self.customer = self.customer.lower()", *attributes[:-1])), old)
         self.assertEqual(new.ask("r = self.holds['A1'].price"), "Decimal('1.10')")
 
-    def test_a_stored_attribute_is_not_replaced_by_its_default_once_it_has_init_false(self) -> None:
-        old = started(seats(item(CUSTOMER, ("visits", int, 0))), f"{ANNA}; self.holds['A1'].visits = 3")
-        new = Member(seats(item(CUSTOMER, without_init("visits", int, 0))), old)
-        self.assert_unreadable(new, "holds['A1'].visits: it has init=False")
+    def test_an_item_can_be_read_if_its_constructor_gives_it_an_equal_value(self) -> None:
+        hold = with_constructor("self.prices = set(map(float, self.prices))", ("prices", set[float]))
+        member = started(seats(hold), "self.holds['A1'] = self.HOLD(set()); self.holds['A1'].prices.add(2)")
+        self.assertEqual(member.ask("r = self.holds['A1'].prices"), "{2.0}")
 
-    def test_a_stored_attribute_may_get_init_false_if_the_constructor_derives_the_same_value(self) -> None:
-        old = started(seats(item(CUSTOMER, ("length", int, 0))), "self.holds['A1'] = self.HOLD('anna', 4)")
-        hold = with_constructor("self.length = len(self.customer)", CUSTOMER, without_init("length", int, 0))
-        self.assertEqual(Member(seats(hold), old).ask("r = self.holds['A1'].length"), "4")
+    def test_old_code_can_read_an_item_although_its_constructor_copies_a_part_with_a_new_attribute(self) -> None:
+        def with_part(*attributes: tuple[Any, ...]) -> Any:
+            part = make_dataclass("Part", attributes)
+            hold = with_constructor("import copy; self.part = copy.copy(self.part)", ("part", part))
+            hold.PART = part
+            return seats(hold)
+
+        old = Member(with_part(CUSTOMER))
+        new = Member(with_part(CUSTOMER, ("ttl", int, 60)), old)
+        new.run("self.holds['A1'] = self.HOLD(self.HOLD.PART('anna')); self.holds['A1'].part.ttl = 5")
+        self.assertEqual(Member(old.cls, new).ask("r = self.holds['A1'].part.customer"), "'anna'")
+
+    def test_a_migration_fails_if_a_new_constructor_makes_two_keys_equal(self) -> None:
+        old = started(
+            keyed_by(item(CUSTOMER, frozen=True)), "self.holds = {self.HOLD('Anna'): 9, self.HOLD('anna'): 1}"
+        )
+        new = keyed_by(with_constructor(self.LOWER, CUSTOMER, frozen=True), {"keys": lambda data: None})
+        error = self.assertRaises(MigrationFailed, Member, new, old)
+        self.assertIn("its key becomes equal to an earlier one", str(error))
+
+    def test_a_stored_attribute_that_gets_init_false_needs_a_migration(self) -> None:
+        def delete_visits(data: dict[str, Any]) -> None:
+            del data["holds"]["A1"]["visits"]
+
+        old = started(seats(item(CUSTOMER, ("visits", int, 0))), f"{ANNA}; self.holds['A1'].visits = 3")
+        hold = item(CUSTOMER, without_init("visits", int, 0))
+        self.assertIn("holds[...].visits has init=False", Member(seats(hold), old, leads=False).unfit())
+        self.assertEqual(Member(seats(hold, {"visits": delete_visits}), old).ask("r = self.holds['A1'].visits"), "0")
+
+    def test_a_release_that_has_removed_init_false_can_be_rolled_back(self) -> None:
+        derive = "self.length = len(self.customer)"
+        old = started(seats(with_constructor(derive, CUSTOMER, without_init("length", int, 0))), ANNA)
+        new = Member(seats(item(CUSTOMER, ("length", int, 0))), old)
+        again = Member(old.cls, new)
+        again.run("self.holds['A2'] = self.HOLD('bo')")
+        self.assertEqual(again.ask("r = [each.length for each in self.holds.values()]"), "[4, 2]")
 
 
 class DefaultTests(SynchronousTestCase):

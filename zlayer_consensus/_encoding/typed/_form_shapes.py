@@ -26,6 +26,18 @@ from ._forms import (
 
 def shape_of(form: Form) -> Shape:
     """Return the shape of a form."""
+    shape, _ = _describe(form)
+    return shape
+
+
+def classes_by_node(form: Form) -> dict[int, type]:
+    """Return the class that each such node of a form's shape stands for, by the position of the node."""
+    _, positions = _describe(form)
+    return {position: each.kind for each, position in positions.items() if isinstance(each, Record)}
+
+
+def _describe(form: Form) -> tuple[Shape, dict[Form, int]]:
+    """Return the shape of a form, and the position of each class and enum in it."""
     nodes: Shape = []
     shared: dict[Form, int] = {}
 
@@ -40,7 +52,7 @@ def shape_of(form: Form) -> Shape:
         return index
 
     position(form)
-    return nodes
+    return nodes, shared
 
 
 class _Instance:

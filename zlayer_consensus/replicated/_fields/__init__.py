@@ -5,7 +5,7 @@
 - ``_proxy``, ``_tables``, ``_sequences``: the collections in that instance.
 - ``_store``, ``_changes``, ``_codec``: the encoded fields, their changes, and their conversion.
 - ``_indexes``: the entries of the indexes, which follow those changes.
-- ``_shapes``, ``_migration``: types that change.
+- ``_shapes``, ``_migration``, ``_plain_data``: types that change, and values without their classes.
 - ``_pages``: the fields for an operator.
 """
 

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Iterator, Mapping
 from traceback import extract_tb
-from typing import Any, Final
+from typing import Any
 
 from ..._encoding import cbor
 from ..._encoding.plain import (
-    CONTAINERS,
     MAPPINGS,
-    FieldProxy,
     Problem,
     Walk,
     make_container,
-    open_container,
-    unwrap,
-    unwrap_pairs,
     wrap,
 )
 from ..._encoding.shapes import Shape
@@ -28,61 +22,13 @@ from ..._value_sizes import bounded_str
 from ...errors import ConversionError
 from ._changes import replacement
 from ._codec import WHOLE, FieldCodec
+from ._plain_data import KINDS, HashableObject, without_class
 from ._shapes import declared_shapes, forms_of_fields
 from ._store import DROP, SHAPE, Change, Sequence, Store, Stored, from_key, loads
-
-_KINDS: Final = {kind.__name__: kind for kind in CONTAINERS}
-_default = lru_cache(1024)(loads)
-"""Returns the wire form of a recorded default, which most items leave out."""
 
 
 class MigrationFailed(Exception):
     """A migration has raised an exception, or its data does not fit the class."""
-
-
-class _Hashable(dict[str, Any], FieldProxy):
-    """An object that is a key, or a member of a set."""
-
-    def __hash__(self) -> int:  # type: ignore[override]
-        return hash(frozenset(self.items()))
-
-    def _real_copy(self) -> Any:
-        return dict(self)
-
-
-def without_class(shape: Shape, at: int, wire: Any, make_object: Callable[[Any], Any] = dict) -> Any:
-    """Read without the class: an object is a dict with all its attributes, and a member of an enum is its value."""
-    if type(wire) not in (dict, list):
-        return wire
-    kind, *rest = shape[at]
-    if kind == "class":
-        return make_object(
-            {
-                name: without_class(shape, node, wire[name] if name in wire else _default(default), make_object)
-                for name, (node, default) in rest[0].items()
-            }
-        )
-    if kind == "optional":
-        return without_class(shape, rest[0], wire, make_object)
-    if kind == "union" and type(wire) is dict:
-        tag = next(iter(wire))
-        if tag in rest[1]:
-            return make_object({tag: without_class(shape, rest[1][tag], wire[tag], make_object)})
-    if kind not in _KINDS and kind != "fixed tuple":
-        return unwrap(wire)
-    container, items, maxlen = open_container(wire)
-    if container in MAPPINGS:
-        pairs = unwrap_pairs(
-            items,
-            lambda key: without_class(shape, rest[0], key, _Hashable),
-            lambda item: without_class(shape, rest[1], item),
-        )
-        return make_container(container, pairs)
-    make_object = _Hashable if container in (set, frozenset) else make_object
-    values = [
-        without_class(shape, rest[position % len(rest)], item, make_object) for position, item in enumerate(items)
-    ]
-    return make_container(container, values, maxlen)
 
 
 def migrate(cls: type, store: Store, migrations: Mapping[str, Any]) -> Iterator[Change]:
@@ -132,12 +78,12 @@ def _read(shape: Shape, stored: Stored) -> Any:
     kind, *nodes = shape[0]
     if isinstance(stored, Sequence):
         items = [without_class(shape, nodes[0], loads(data)) for data in stored.items()]
-        return make_container(_KINDS[kind], items, stored.maxlen)
-    keys = (without_class(shape, nodes[0], from_key(key), _Hashable) for key in stored)
+        return make_container(KINDS[kind], items, stored.maxlen)
+    keys = (without_class(shape, nodes[0], from_key(key), HashableObject) for key in stored)
     if kind == "set":
         return set(keys)
     values = (without_class(shape, nodes[1], loads(data)) for data in stored.values())
-    return make_container(_KINDS[kind], dict(zip(keys, values, strict=True)))
+    return make_container(KINDS[kind], dict(zip(keys, values, strict=True)))
 
 
 def _write(codec: FieldCodec, form: Form, value: Any) -> Stored:
@@ -155,10 +101,13 @@ def _write(codec: FieldCodec, form: Form, value: Any) -> Stored:
     assert isinstance(form, Container)
     # Item by item, so that there is never an instance for each of them.
     if codec.kind in MAPPINGS:
-        return {
-            codec.encode_key(declared(form.key, key, key)): codec.encode(declared(form.item, item, key), key)
-            for key, item in value.items()
-        }
+        table = {}
+        for key, item in value.items():
+            stored_key = codec.encode_key(declared(form.key, key, key))
+            if stored_key in table:
+                raise codec.error(Problem("its key becomes equal to an earlier one; merge or delete one of them"), key)
+            table[stored_key] = codec.encode(declared(form.item, item, key), key)
+        return table
     if codec.kind is set:
         return codec.encode_whole({declared(form.item, member, member) for member in value})
     items = [codec.encode(declared(form.item, item, at), at) for at, item in enumerate(value)]

@@ -16,7 +16,7 @@ from ..._encoding.shapes import type_text
 from ..._encoding.typed import declared_name, plain_to_json
 from ...errors import DomainError
 from ._codec import FieldCodec
-from ._migration import without_class
+from ._plain_data import without_class
 from ._shapes import Fit, forms_of_fields
 from ._store import Sequence, Store, from_key, loads
 
