@@ -1,15 +1,18 @@
 """A field with ``init=False`` is never saved. It may be derived from the others."""
 
 import itertools
+import time
 from collections import defaultdict
 from dataclasses import dataclass, field, make_dataclass
+from datetime import date
 from decimal import Decimal
 from typing import Any
 
 import attrs
+import pydantic
 import pytest
 
-from zlayer_consensus import ConversionError, FunctionStateMachine
+from zlayer_consensus import ConversionError, FunctionStateMachine, declare_raft_types
 
 
 @dataclass
@@ -103,3 +106,32 @@ def test_default_that_can_be_changed_is_refused_because_no_snapshot_would_notice
 
 def test_immutable_default_is_legal() -> None:
     machine_of(make_dataclass("Cached", [("total", int | None, field(default=None, init=False))])).snapshot()
+
+
+def with_factory(factory: Any) -> Any:
+    return make_dataclass("Order", [("created", Any, field(default_factory=factory, init=False))])
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        with_factory(date.today),
+        with_factory(lambda: int(time.time())),
+        with_factory(lambda: ""),
+        attrs.make_class("Order", {"created": attrs.field(factory=date.today, init=False)}),
+        pydantic.dataclasses.dataclass(
+            make_dataclass("Order", [("created", date, pydantic.Field(default_factory=date.today, init=False))])
+        ),
+    ],
+)
+@pytest.mark.parametrize("declare", [machine_of, declare_raft_types])
+def test_factory_is_refused_because_it_would_run_again_for_each_copy(kind: Any, declare: Any) -> None:
+    """A copy that is made in the same second or day equals the original, so no later check finds this."""
+    with pytest.raises(TypeError, match=r"\.created has init=False and a factory.*remove init=False"):
+        declare(kind)
+
+
+def test_factory_of_an_empty_container_or_one_that_takes_the_instance_is_legal() -> None:
+    machine_of(with_factory(lambda: defaultdict(list))).snapshot()
+    derived = attrs.field(default=attrs.Factory(lambda self: self.count * 2, takes_self=True), init=False)
+    machine_of(attrs.make_class("Order", {"count": attrs.field(default=1), "double": derived})).snapshot()
