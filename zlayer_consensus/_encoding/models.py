@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any, Final, cast, get_origin
 
@@ -41,6 +41,18 @@ def type_of_values(kind: Any) -> Any:
     """Return ``str`` for ``EmailStr``, and so on. Other annotations are returned unchanged."""
     is_of_pydantic = isinstance(kind, type) and kind.__module__.startswith("pydantic.")
     return _CHECKED_TYPES.get(kind.__name__, kind) if is_of_pydantic else kind
+
+
+def check_notes(notes: Iterable[object]) -> None:
+    """Refuse the note of ``Base64Bytes`` and its relatives, given those of an ``Annotated``.
+
+    :raises TypeError: if there is one.
+    """
+    encoded_bytes = getattr(sys.modules.get("pydantic.types"), "EncodedBytes", ())
+    if any(isinstance(note, encoded_bytes) for note in notes):
+        raise TypeError(
+            "Base64Bytes would be decoded twice in JSON, where all bytes are in base64; declare it as bytes"
+        )
 
 
 def fields_of_model(kind: Any) -> dict[str, Any]:
@@ -143,18 +155,26 @@ def why_invalid(value: Any) -> str:
     return ""
 
 
+def is_pydantic_dataclass(kind: Any) -> bool:
+    """Return whether a class has the decorator ``dataclass`` of pydantic, so that its constructor validates."""
+    return "__pydantic_fields__" in vars(kind) and not is_model(kind)
+
+
 def input_name(kind: Any, name: str) -> str | None:
     """Return the name by which validation takes a field; None if it takes it only from inside another value.
 
     The option ``by_name`` would not do: a model's own ``__init__`` drops it, and the field then gets its default.
+
+    :param kind: a model, or a dataclass of pydantic.
     """
-    alias = kind.model_fields[name].validation_alias
-    if alias is None or kind.model_config.get("validate_by_alias") is False:
+    config = kind.model_config if is_model(kind) else kind.__pydantic_config__
+    alias = kind.__pydantic_fields__[name].validation_alias
+    if alias is None or config.get("validate_by_alias") is False:
         return name
     names = [each for each in getattr(alias, "choices", [alias]) if isinstance(each, str)]
     if names:
         return names[0]
-    if kind.model_config.get("validate_by_name"):
+    if config.get("validate_by_name"):
         return name
     return None
 
