@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import pickle
+import re
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import InitVar, dataclass, field, make_dataclass
@@ -335,6 +336,58 @@ def test_refusal_without_fields_keeps_its_class_if_its_details_are_too_large() -
     made = SHOP.types.own_refusal(error)
     assert type(made) is Closed
     assert list(made.details) == ["not sent"]
+
+
+@dataclass(frozen=True)
+class SpecialOffer(Offer):
+    until: str
+
+
+@dataclass
+class WithFee:
+    cents: int
+
+    def __post_init__(self) -> None:
+        self.cents += 50
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "cause"),
+    [
+        (Offer, SpecialOffer(Size.LARGE, Decimal(1), "noon"), "expected Offer, got SpecialOffer"),
+        (list[WithFee], [WithFee(100)], r"value\[0\]\.cents: 150 would come back as 200"),
+        (str, IPv4Address("10.0.0.1"), "expected str, got IPv4Address"),
+    ],
+)
+def test_refusal_whose_field_would_arrive_changed_is_plain_and_says_why(kind: Any, value: object, cause: str) -> None:
+    odd = with_field(kind)
+    error = zc.DomainError(*parts_of(odd(value)))
+    assert zc.declare_raft_types(refusals=odd).own_refusal(error) is error
+    assert re.search(cause, notes_of(error)[0])
+
+
+@pytest.mark.parametrize("kind", [Any, dict[str, Any]])
+def test_refusal_keeps_its_class_if_a_field_that_takes_any_value_gets_plain_data(kind: Any) -> None:
+    odd = with_field(kind)
+    made = zc.declare_raft_types(refusals=odd).own_refusal(zc.DomainError(*parts_of(odd({"size": Size.LARGE}))))
+    assert made == odd({"size": "large"})
+
+
+def test_refusal_is_plain_if_one_of_its_details_would_replace_a_field() -> None:
+    kind = make_dataclass("Invalid", [("name", str), ("details", dict[str, str])], bases=(zc.DomainError,))
+    error = zc.DomainError(*parts_of(kind("signup", {"name": "is too short"})))
+    assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
+    assert "a detail has the name of the field name" in notes_of(error)[0]
+
+
+@pytest.mark.parametrize(
+    "field_of_attrs",
+    [{"_balance": attrs.field(default=0)}, {"copy": attrs.field(default=attrs.Factory(id, takes_self=True))}],
+    ids=["private", "takes_self"],
+)
+def test_refusal_cannot_carry_an_attrs_class_whose_fields_would_not_arrive(field_of_attrs: Any) -> None:
+    with pytest.raises(TypeError, match="a refusal cannot carry Account"):
+        zc.declare_raft_types(refusals=with_field(attrs.make_class("Account", field_of_attrs)))
 
 
 def test_field_that_the_constructor_does_not_take_arrives() -> None:
