@@ -24,7 +24,7 @@ from typing_extensions import TypeVar
 from .._encoding.annotations import hints_of_fields
 from .._encoding.models import aliases_of, constructor_of, fields_of_model, is_model
 from .._encoding.times import TIMES, standard_time
-from .._encoding.typed import without_aliases
+from .._encoding.typed import field_names, is_class_type, members_of, types_of_fields, without_aliases
 from .._util.functions import check_function
 
 if TYPE_CHECKING:
@@ -249,7 +249,7 @@ class Rows(Iterator[_Row], Generic[_Row]):
         A dataclass, an attrs class, a named tuple or a model of pydantic gets each column that has the name of a field,
         converted to the field's type. That turns text back into a ``Decimal``, ``UUID``, date, time or enum, seconds
         into a ``timedelta``, and 0 and 1 into ``bool``. The validators of a model do not run. A field without a
-        column of its own name gets that of its alias.
+        column of its own name gets that of its alias, or else one whose name differs only in case.
 
         :param kind: ``dict``, or the class.
         :raises sqlite3.ProgrammingError: if two columns have the same name, or when a row that does not fit is fetched.
@@ -257,18 +257,45 @@ class Rows(Iterator[_Row], Generic[_Row]):
         if repeated := [name for name, count in Counter(self.columns).items() if count > 1]:
             advice = "select only the columns that you need, or rename them with AS"
             raise sqlite3.ProgrammingError(f"more than one column is called {', '.join(repeated)}: {advice}")
-        aliased = _aliased_columns(kind, self.columns)
+        aliased = _columns_in_other_case(kind, self.columns) | _aliased_columns(kind, self.columns)
+        binary = _fields_of_bytes(cast("Any", kind))
 
         def convert(row: Any) -> _T:
             values = dict(zip(self.columns, row, strict=True))
             for name, column in aliased.items():
                 values[name] = values[column]
+            for name in binary:
+                if type(values.get(name)) is str:  # msgspec would take it for base64
+                    problem = f"{name} is text, and the field takes bytes; select CAST({name} AS BLOB), or declare str"
+                    raise sqlite3.ProgrammingError(f"a row does not fit {kind.__name__}: {problem}")
             try:
                 return _converted(values, kind)
             except msgspec.ValidationError as error:
                 raise sqlite3.ProgrammingError(f"a row does not fit {kind.__name__}: {error}") from None
 
         return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
+
+
+def _columns_in_other_case(kind: type, columns: list[str]) -> dict[str, str]:
+    """Return the column of each field that has its name only as SQLite compares names."""
+    missing = [name for name in _names_of_fields(kind) if name not in columns]
+    if not missing:
+        return {}
+    by_lower_case = {column.translate(LOWER_CASE): column for column in columns}
+    found = {name: by_lower_case.get(name.translate(LOWER_CASE)) for name in missing}
+    return {name: column for name, column in found.items() if column is not None}
+
+
+@cache
+def _names_of_fields(kind: type) -> list[str]:
+    return field_names(kind) if is_class_type(kind) else []
+
+
+@cache
+def _fields_of_bytes(kind: type) -> list[str]:
+    if not is_class_type(kind):
+        return []
+    return [name for name, hint in types_of_fields(kind).items() if bytes in members_of(without_aliases(hint))]
 
 
 def _aliased_columns(kind: type, columns: list[str]) -> dict[str, str]:
