@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import math
 import pickle
-import re
 import traceback
-from collections.abc import Callable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import InitVar, dataclass, field, make_dataclass
 from decimal import Decimal
 from enum import Enum
 from functools import partial
+from http import HTTPStatus
 from ipaddress import IPv4Address
 from typing import Any, Self
 
@@ -351,19 +353,62 @@ class WithFee:
         self.cents += 50
 
 
+@dataclass
+class Note:
+    about: dict[str, Any]
+
+
+@dataclass
+class SignedNote(Note):
+    by: str
+
+
+def as_it_arrives(refusal: zc.DomainError) -> Any:
+    return zc.declare_raft_types(refusals=type(refusal)).own_refusal(zc.DomainError(*parts_of(refusal)))
+
+
 @pytest.mark.parametrize(
-    ("kind", "value", "cause"),
+    ("kind", "value"),
     [
-        (Offer, SpecialOffer(Size.LARGE, Decimal(1), "noon"), "expected Offer, got SpecialOffer"),
-        (list[WithFee], [WithFee(100)], r"value\[0\]\.cents: 150 would come back as 200"),
-        (str, IPv4Address("10.0.0.1"), "expected str, got IPv4Address"),
+        (Offer, SpecialOffer(Size.LARGE, Decimal(1), "noon")),
+        (Note, SignedNote({}, "anna")),
+        (list[WithFee], [WithFee(100)]),
+        (str, IPv4Address("10.0.0.1")),
     ],
 )
-def test_refusal_whose_field_would_arrive_changed_is_plain_and_says_why(kind: Any, value: object, cause: str) -> None:
-    odd = with_field(kind)
-    error = zc.DomainError(*parts_of(odd(value)))
-    assert zc.declare_raft_types(refusals=odd).own_refusal(error) is error
-    assert re.search(cause, notes_of(error)[0])
+def test_refusal_whose_field_would_arrive_changed_is_plain_and_says_why(kind: Any, value: object) -> None:
+    error = as_it_arrives(with_field(kind)(value))
+    assert type(error) is zc.DomainError
+    assert "its field value would arrive changed" in notes_of(error)[0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Sequence[str], ["a"]),
+        (Sequence[str], ("a",)),
+        (Sequence[Offer], [Offer(Size.LARGE, Decimal("1.10"))]),
+        (frozenset[int], {1, 2}),
+        (frozenset[Offer], frozenset(Offer(Size.LARGE, Decimal(each)) for each in range(9))),
+        (dict[str, int], defaultdict(int, a=1)),
+        (int, HTTPStatus.OK),
+        (float, 1),
+        (float, math.nan),
+        (Decimal, 0),
+        (Any, IPv4Address("10.0.0.1")),
+    ],
+)
+def test_refusal_keeps_its_class_if_a_field_arrives_with_an_equal_value_also_when_it_is_raised_again(
+    kind: Any, value: object
+) -> None:
+    odd = make_dataclass("Odd", [("value", kind), ("size", Size)], bases=(zc.DomainError,))
+    assert type(as_it_arrives(as_it_arrives(odd(value, Size.LARGE)))) is odd
+
+
+def test_refusal_that_is_changed_and_raised_again_arrives_with_the_new_value() -> None:
+    caught = as_it_arrives(SoldOut("pear"))
+    caught.item = "fig"
+    assert as_it_arrives(caught).item == "fig"
 
 
 @pytest.mark.parametrize("kind", [Any, dict[str, Any]])
@@ -378,6 +423,7 @@ def test_refusal_is_plain_if_one_of_its_details_would_replace_a_field() -> None:
     error = zc.DomainError(*parts_of(kind("signup", {"name": "is too short"})))
     assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
     assert "a detail has the name of the field name" in notes_of(error)[0]
+    assert type(as_it_arrives(as_it_arrives(kind("signup", {"mail": "is missing"})))) is kind
 
 
 @pytest.mark.parametrize(
