@@ -155,9 +155,22 @@ def why_invalid(value: Any) -> str:
     return ""
 
 
-def is_pydantic_dataclass(kind: Any) -> bool:
-    """Return whether a class has the decorator ``dataclass`` of pydantic, so that its constructor validates."""
-    return "__pydantic_fields__" in vars(kind) and not is_model(kind)
+def argument_name(kind: Any, name: str) -> str | None:
+    """Return the name by which the constructor of a dataclass takes a field; None if only a path reaches it.
+
+    One of pydantic ignores an argument with any other name.
+    """
+    owner = next(base for base in kind.__mro__ if "__init__" in vars(base))
+    if "__pydantic_fields__" not in vars(owner):
+        return name
+
+    # Resolve the annotations that name a later class, since they may contain an alias.
+    sys.modules["pydantic.dataclasses"].rebuild_dataclass(owner, raise_errors=False)
+    config = owner.__pydantic_config__
+    takes_names = config.get("validate_by_name") or config.get("populate_by_name")
+    if takes_names or name not in owner.__pydantic_fields__:
+        return name
+    return input_name(owner, name)
 
 
 def input_name(kind: Any, name: str) -> str | None:

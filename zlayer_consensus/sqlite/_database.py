@@ -257,7 +257,8 @@ class Rows(Iterator[_Row], Generic[_Row]):
         if repeated := [name for name, count in Counter(self.columns).items() if count > 1]:
             advice = "select only the columns that you need, or rename them with AS"
             raise sqlite3.ProgrammingError(f"more than one column is called {', '.join(repeated)}: {advice}")
-        aliased = _columns_in_other_case(kind, self.columns) | _aliased_columns(kind, self.columns)
+        aliased = _aliased_columns(kind, self.columns)
+        aliased |= _columns_in_other_case(kind, self.columns, aliased)
         binary = _fields_of_bytes(cast("Any", kind))
 
         def convert(row: Any) -> _T:
@@ -276,12 +277,15 @@ class Rows(Iterator[_Row], Generic[_Row]):
         return Rows(map(convert, self._rows), lambda: self.columns, self.rowcount, self.lastrowid)
 
 
-def _columns_in_other_case(kind: type, columns: list[str]) -> dict[str, str]:
-    """Return the column of each field that has its name only as SQLite compares names."""
-    missing = [name for name in _names_of_fields(kind) if name not in columns]
+def _columns_in_other_case(kind: type, columns: list[str], aliased: dict[str, str]) -> dict[str, str]:
+    """Return the column of each further field that has its name only as SQLite compares names."""
+    names = _names_of_fields(kind)
+    missing = [name for name in names if name not in columns and name not in aliased]
     if not missing:
         return {}
-    by_lower_case = {column.translate(LOWER_CASE): column for column in columns}
+
+    unused = [column for column in columns if column not in names and column not in aliased.values()]
+    by_lower_case = {column.translate(LOWER_CASE): column for column in unused}
     found = {name: by_lower_case.get(name.translate(LOWER_CASE)) for name in missing}
     return {name: column for name, column in found.items() if column is not None}
 
@@ -295,7 +299,10 @@ def _names_of_fields(kind: type) -> list[str]:
 def _fields_of_bytes(kind: type) -> list[str]:
     if not is_class_type(kind):
         return []
-    return [name for name, hint in types_of_fields(kind).items() if bytes in members_of(without_aliases(hint))]
+    if is_model(kind):
+        _struct_like_model(kind)  # for its error, which names the class
+    members = {name: members_of(without_aliases(hint)) for name, hint in types_of_fields(kind).items()}
+    return [name for name, kinds in members.items() if bytes in kinds or bytearray in kinds]
 
 
 def _aliased_columns(kind: type, columns: list[str]) -> dict[str, str]:

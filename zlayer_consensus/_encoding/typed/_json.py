@@ -5,11 +5,11 @@ from __future__ import annotations
 import datetime as dt
 import json
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum, auto
-from functools import cache, partial
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -19,7 +19,6 @@ from ..._value_sizes import size_of
 from ..json import EXACT_NUMBERS, WrittenFloat
 from ..models import input_name, validated
 from ..plain import CONTAINERS, MAPPINGS, FieldProxy, Problem, Walk, check_number, make_container, real, shown
-from ._constraints import constraint_of
 from ._forms import ANY, OMITTED, Choice, Container, Custom, FixedTuple, Flags, Form, Optional, Record, Union
 
 _AS_TEXT = (dt.datetime, dt.date, dt.time, dt.timedelta, UUID, Decimal, bytes)
@@ -40,15 +39,13 @@ class _Models(Enum):
     """It becomes a model for which no validator has run."""
     INPUT = auto()
     """It stays a dict, which the enclosing model validates. For an instance, some validators would run twice."""
-    PART = auto()
-    """The same as ``VALIDATED``, for an instance that is made before the enclosing model."""
     CHECKED = auto()
     """It becomes a placeholder, since only its shape is known. That cannot be encoded later to check it, so each value
     is checked at once."""
 
     def as_instances(self) -> _Models:
         """Return the mode for keys, sets and unions, where a dict will not do: it has no hash, and names no class."""
-        return _Models.PART if self is _Models.INPUT else self
+        return _Models.VALIDATED if self is _Models.INPUT else self
 
 
 def from_json(form: Form, value: Any, models: _Models = _Models.VALIDATED) -> Any:
@@ -115,10 +112,7 @@ def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
     inner = _Models.INPUT if is_validated else models.as_instances()
     given = {each.argument: _inside(f".{each.name}", each.form, value[each.name], inner) for each in fields}
     if not is_validated:
-        made = form.build(given)
-        if models in (_Models.INPUT, _Models.PART):
-            _check_constraints(made)
-        return made
+        return form.build(given)
 
     inputs = {}
     for name, item in given.items():
@@ -132,19 +126,6 @@ def _record(form: Record, value: dict[str, Any], models: _Models) -> Any:
         return inputs
     model: Any = form.kind
     return validated(model.model_validate, inputs, partial(_path, form))
-
-
-_constraint_of_class: Callable[[Any], Callable[[Any], Any] | None] = cache(constraint_of)
-
-
-def _check_constraints(instance: object) -> None:
-    """Check the fields of a plain class inside a model. pydantic would check its input, but accepts any instance."""
-    try:
-        enforce = _constraint_of_class(type(instance))
-    except TypeError as error:
-        raise Problem(f"its constraints cannot be checked: {error}") from None
-    if enforce is not None:
-        enforce(instance)
 
 
 def _path(form: Form, location: Sequence[Any]) -> str:
