@@ -90,7 +90,7 @@ pythons: ## Run the quick and the slow tests with Python 3.13, and some with 3.1
 
 # Those that depend most on our dependencies.
 DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/kv/etcd/test_grpc.py tests/sqlite/test_machine.py
-DEPENDENCY_TESTS += tests/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
+DEPENDENCY_TESTS += tests/replicated/test_models.py tests/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
 LOWEST := $(VENV)-lowest
 
 # The constraints are the lower bounds in setup.cfg, without those of the extra dev.

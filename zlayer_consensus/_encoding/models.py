@@ -180,8 +180,8 @@ def input_name(kind: Any, name: str) -> str | None:
 
     :param kind: a model, or a dataclass of pydantic.
     """
-    config = kind.model_config if is_model(kind) else kind.__pydantic_config__
-    alias = kind.__pydantic_fields__[name].validation_alias
+    config = _config_of(kind)
+    alias = _validation_alias(kind, name)
     if alias is None or config.get("validate_by_alias") is False:
         return name
     names = [each for each in getattr(alias, "choices", [alias]) if isinstance(each, str)]
@@ -192,11 +192,28 @@ def input_name(kind: Any, name: str) -> str | None:
     return None
 
 
+def _config_of(kind: Any) -> Any:
+    return kind.model_config if is_model(kind) else kind.__pydantic_config__
+
+
+def _validation_alias(kind: Any, name: str) -> Any:
+    alias = kind.__pydantic_fields__[name].validation_alias
+    generator = _config_of(kind).get("alias_generator")
+    if alias is not None or generator is None:
+        return alias
+
+    # pydantic 2.11 does not put a generated alias into the field of a dataclass.
+    if callable(generator):
+        return generator(name)
+    for_both, for_validation, _ = generator.generate_aliases(name)
+    return for_validation or for_both
+
+
 def aliases_of(kind: Any) -> dict[str, list[list[Any]]]:
     """Return the aliases of the fields of a model or a dataclass of pydantic. Each is a path, usually of one name."""
     found = {}
-    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        alias = field.validation_alias
+    for name in getattr(kind, "__pydantic_fields__", {}):
+        alias = _validation_alias(kind, name)
         if alias is not None:
             found[name] = [getattr(each, "path", [each]) for each in getattr(alias, "choices", [alias])]
     return found
