@@ -234,6 +234,16 @@ def _slow_for(call: Call, runs: list[tuple[float, Call]]) -> list[Period]:
     ]
 
 
+def _waits_for_slow_command(call: Call, runs: list[tuple[float, Call]]) -> bool:
+    """Return whether a call has run, and a later command of its batch has taken a twentieth of its timeout.
+
+    The batch goes to the log only after that command. The manual asks for longer timeouts than that.
+    """
+    own_times = [time for time, each in runs if each is call]
+    slow_times = [time for time, each in runs if each.method not in QUERIES and each.seconds >= call.timeout / 20]
+    return any(0 < slow - own <= _BATCH_SECONDS for own in own_times for slow in slow_times)
+
+
 def _is_near_miss(run: Run, call: Call) -> bool:
     """Return whether a call has run just before its end. For another caller, the leader reserves time for the reply."""
     reserved = 0 if run.at == call.at else min(_REPLY_SECONDS, _REPLY_SHARE * call.timeout)
@@ -274,6 +284,8 @@ def _outcomes(history: History, server: _IdealServer) -> Iterator[Violation]:
             yield Violation(4, f"{_subject(call)} ends with {call.outcome} at a low load", call.ended, str(call))
         elif not _is_refused(call) and not _meets(history.outages + _slow_for(call, runs), *span):
             ran_at = near_misses.get(call.id) if call.is_in_doubt else None
+            if ran_at is None and call.is_in_doubt and _waits_for_slow_command(call, runs):
+                continue
             if ran_at is not None and any(abs(ran_at - each) <= _BATCH_SECONDS for each in late_batches):
                 continue
             if ran_at is not None and len(late_batches) < allowed:
