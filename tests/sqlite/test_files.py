@@ -231,7 +231,7 @@ class TimerTests(FileTestCase):
 
 
 class ExportTests(FileTestCase):
-    backup = RELEASES / "0.7.0" / "database" / "state.backup"
+    backup = RELEASES / "0.9.0" / "database" / "state.backup"
 
     def test_existing_file_or_journal_is_not_overwritten(self) -> None:
         for suffix in ("", "-wal", "-journal"):
@@ -242,7 +242,7 @@ class ExportTests(FileTestCase):
         self.assertEqual(os.listdir(self.root), [self.file.name])
 
     def test_backup_of_another_kind_of_state_is_refused(self) -> None:
-        found = self.run_program("export", RELEASES / "0.7.0" / "kv" / "state.backup", self.file, exit_code=2)
+        found = self.run_program("export", RELEASES / "0.9.0" / "kv" / "state.backup", self.file, exit_code=2)
         self.assertEqual(("not in SQLite" in found.output, os.listdir(self.root)), (True, []))
 
     def test_backup_with_commands_after_its_snapshot_is_refused(self) -> None:

@@ -12,8 +12,6 @@ from pydantic import BaseModel, ConfigDict, Field, create_model
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
-from zlayer_consensus.errors import CommandTooNew
-from zlayer_consensus.node._application import _declaration
 from zlayer_consensus.testing import Cluster
 
 
@@ -106,13 +104,6 @@ def test_fields_that_are_in_the_json_of_a_command_arrive_as_set() -> None:
     assert given(TYPES.decode_request(TYPES.encode_request(command))) == {"admin": False}
 
 
-@pytest.mark.parametrize("fields", [{"admin": True}, {"admin": True, "mail": None, "tags": []}])
-def test_command_from_a_client_of_version_0_8_keeps_its_set_fields_and_its_bytes_in_the_log(fields: Any) -> None:
-    command = TYPES.client_command_codec.decode(cbor2.dumps({"Patch": fields}))
-    assert given(command) == {"admin": True}
-    assert TYPES.encode_request(command) == cbor2.dumps({"Patch": {"admin": True}})
-
-
 def test_recorded_default_does_not_say_which_of_its_fields_are_set() -> None:
     shape = zc.declare_raft_types(Move).request_codec.shape
     _, default = shape[1][1]["address"]
@@ -184,7 +175,7 @@ class Letter:
 @pytest.mark.parametrize(
     "default", [Parcel(), Parcel(Address(city="")), Parcel(Address()), Letter(), Letter(Address())]
 )
-def test_default_inside_a_default_is_recorded_as_by_0_8_0_and_keeps_its_set_fields(default: Any) -> None:
+def test_default_inside_a_default_is_recorded_without_its_set_fields_and_keeps_them(default: Any) -> None:
     inner = type(default)
     kind = make_dataclass("Post", [("item", inner, default)])
     types = types_of(kind)
@@ -214,22 +205,3 @@ def test_release_in_which_the_model_is_a_dataclass_reads_its_entries_and_calls()
     call = types_of(OLD).client_command_codec.encode(OLD(admin=False))
     assert types_of(plain).decode_request(entry) == plain()
     assert types_of(plain).client_command_codec.decode(call) == plain()
-
-
-def test_only_a_command_that_needs_it_waits_for_toolkit_level_7(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_declaration, "TOOLKIT_LEVEL", 6)
-    with Cluster(USERS) as cluster, cluster.client() as client:
-        monkeypatch.undo()
-        cluster.restart(1)
-        cluster.restart(2)
-        for caller in (cluster.at(1), cluster.at(2), client):
-            for model in AS_PRESUMED:
-                assert caller.propose(Update({"anna": model})) == given(model)
-            for model in OTHERS:
-                with pytest.raises(CommandTooNew, match=r"toolkit level 6.* 0\.9 at all members"):
-                    caller.propose(Update({"anna": model}))
-        assert cluster.read_state(len) == 3 * len(AS_PRESUMED)
-
-        cluster.restart(3)
-        cluster.advance(5)
-        assert cluster.propose(Patch(admin=False)) == {"admin": False}
