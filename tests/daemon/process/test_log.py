@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import json
 import math
+import os
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from twisted.logger import Logger, LogLevel, LogPublisher, PredicateResult
@@ -12,7 +15,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.daemon._process._failure import explain
-from zlayer_consensus.daemon._process._log import as_json, as_text, level_filter
+from zlayer_consensus.daemon._process._log import _SharedLogFile, as_json, as_text, level_filter
 
 
 class LogLevelTests(SynchronousTestCase):
@@ -110,3 +113,41 @@ class JsonFormatTests(SynchronousTestCase):
         publisher.msg("listening", port=80)
         found = json.loads(lines[0])
         self.assertEqual((found["message"], found["fields"]), ("listening", {"port": 80}))
+
+
+class LogFileTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.directory = Path(self.enterContext(TemporaryDirectory()))
+        self.path = self.directory / "node.log"
+        self.file = _SharedLogFile.fromFullPath(self.path)
+        self.addCleanup(self.file.close)
+        self.addCleanup(lambda: self.file._appender.close())
+
+    def contents(self) -> dict[str, str]:
+        return {each.name: each.read_text() for each in self.directory.iterdir()}
+
+    def test_truncated_file_begins_with_the_next_line(self) -> None:
+        self.file.write("first\n")
+        os.truncate(self.path, 0)  # as logrotate's copytruncate does
+        self.file.write("second\n")
+        self.assertEqual(self.contents(), {"node.log": "second\n"})
+
+    def test_file_that_is_truncated_after_a_rotation_begins_with_the_next_line(self) -> None:
+        self.file.write("first\n")
+        self.file.rotate()
+        self.file.write("second\n")
+        os.truncate(self.path, 0)
+        self.file.write("third\n")
+        self.assertEqual(self.contents(), {"node.log.1": "first\n", "node.log": "third\n"})
+
+    def test_full_file_is_rotated(self) -> None:
+        full = "x" * self.file.rotateLength
+        self.file.write(full)
+        self.file.write("next\n")
+        self.assertEqual(self.contents(), {"node.log.1": full, "node.log": "next\n"})
+
+    def test_full_file_is_not_rotated_once_it_has_been_truncated(self) -> None:
+        self.file.write("x" * self.file.rotateLength)
+        os.truncate(self.path, 0)
+        self.file.write("next\n")
+        self.assertEqual(self.contents(), {"node.log": "next\n"})

@@ -16,6 +16,7 @@ import sys
 from collections.abc import Mapping, MutableMapping
 from datetime import UTC, datetime
 from functools import partial
+from io import FileIO
 from typing import Any, Final
 
 from twisted.logger import (
@@ -110,11 +111,21 @@ def _plain(value: object) -> object:
 
 
 class _SharedLogFile(LogFile):
-    """A log file that a tool such as logrotate may move away, and replace with an empty one."""
+    """A log file that a tool such as logrotate may truncate, or move away and replace with an empty one.
+
+    ``LogFile`` only creates and rotates the file. It would go on writing at its own offset after a truncation, which
+    leaves zero bytes in front, so the lines are written through a descriptor that appends.
+    """
 
     def __init__(self, name: str, directory: str) -> None:
         super().__init__(name, directory)
-        self._opened = os.stat(self.path)
+        self._appender = FileIO(self.path, "a")
+
+    def write(self, data: str) -> None:
+        """Append text, to a new file if this one is full."""
+        if os.fstat(self._appender.fileno()).st_size >= self.rotateLength:
+            self.rotate()
+        self._appender.write(data.encode())
 
     def rotate(self) -> None:
         """Rotate the file. If somebody else has done that, only open the new one."""
@@ -127,14 +138,21 @@ class _SharedLogFile(LogFile):
             if not os.access(self.directory, os.W_OK):
                 return
             self.reopen()
-        elif not os.path.samestat(found, self._opened):
+        elif not self._is_open(found):
             if not os.access(self.path, os.R_OK | os.W_OK):  # the old file is better than none
                 return
             self.defaultMode = stat.S_IMODE(found.st_mode)  # or the new file would get the mode of the old one
             self.reopen()
         elif stat.S_ISREG(found.st_mode):  # a device, such as /dev/null, must not be renamed
             super().rotate()
-        self._opened = os.stat(self.path)
+
+        if not self._is_open(os.stat(self.path)):
+            former = self._appender
+            self._appender = FileIO(self.path, "a")
+            former.close()
+
+    def _is_open(self, found: os.stat_result) -> bool:
+        return os.path.samestat(found, os.fstat(self._appender.fileno()))
 
 
 def observer_for(twistd: Mapping[str, Any] | None, config: LogConfig, reactor: Any) -> ILogObserver | None:
