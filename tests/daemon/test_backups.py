@@ -134,6 +134,12 @@ class ScheduledBackupTests(NodeTestCase):
         self.cluster.run(11.0)
         self.cluster.result(Deferred.fromCoroutine(backups.stop()))
 
+    def test_stop_succeeds_although_the_thread_of_the_backups_never_ends(self) -> None:
+        """The service shuts its node down only afterwards."""
+        backups = self.schedule(self.leader)
+        self.patch(InlineExecutor, "stop", lambda _: Deferred())
+        self.assertIsNone(self.cluster.result(Deferred.fromCoroutine(backups.stop())))
+
     def assert_hang_is_reported(self, what: str, owner: Any, method: str) -> None:
         """Make a call hang. Assert that this is reported, and that the backup completes when the call returns."""
         lines, original, gate = log_lines(self), getattr(owner, method), Deferred[None]()

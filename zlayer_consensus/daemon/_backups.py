@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, TypeVar
 
 from twisted.internet.defer import CancelledError, Deferred, succeed
+from twisted.internet.defer import TimeoutError as TimedOut
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger, LogLevel
 
@@ -100,7 +101,7 @@ class ScheduledBackups:
 
     async def stop(self) -> None:
         """Stop. A backup in progress leaves no file behind, unless its directory is unresponsive."""
-        with suppress(TimeoutError):
+        with suppress(TimedOut):
             await Deferred.fromCoroutine(self._end()).addTimeout(_STOP_SECONDS, self._clock)
 
     async def _end(self) -> None:
