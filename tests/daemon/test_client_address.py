@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 from typing import Any
 
 from treq.testing import RequestTraversalAgent
@@ -17,6 +18,7 @@ from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.rights import Principal
 from zlayer_consensus._config.clients import Clients
+from zlayer_consensus._http import reason_of
 from zlayer_consensus.daemon._client_address import _who_serves
 
 
@@ -55,6 +57,13 @@ class ClientAddressCheckTests(SynchronousTestCase):
                 checking = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", expected, Clock(), token))
                 agent.flush()
             self.assertEqual((self.successResultOf(checking), logs), (problem, []))
+
+    def test_server_that_never_responds_is_reported_as_a_timeout(self) -> None:
+        clock = Clock()
+        agent: Any = SimpleNamespace(request=lambda *_: Deferred())
+        checking = Deferred.fromCoroutine(_who_serves(agent, "10.0.0.1:8001", "aa", clock))
+        clock.advance(60)
+        self.assertEqual(reason_of(self.failureResultOf(checking)), "there was no response in time")
 
     def test_another_node_at_the_address_is_reported(self) -> None:
         body = json.dumps({"id": 2, "incarnation": "bb"}).encode()

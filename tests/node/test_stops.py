@@ -513,6 +513,14 @@ class StopTests(SynchronousTestCase):
         self.assertIn("has stepped down, and stops", "".join(lines))
         self.assertNotIn("still leads", "".join(lines))
 
+    def test_leader_whose_transfer_never_ends_logs_how_long_it_has_waited(self) -> None:
+        cluster = NodeCluster(self)
+        leader = cluster.bootstrap(1, 2, 3)
+        lines = log_lines(self)
+        self.patch(parts(leader).driver, "transfer", lambda *_: None)
+        cluster.result(leader.shutdown())
+        self.assertRegex("".join(lines), r"still leads: leadership was not transferred: .* within [\d.]+ s")
+
     def test_shutdown_completes_even_if_no_member_can_take_over(self) -> None:
         cluster = NodeCluster(self)
         leader = cluster.bootstrap(1, 2, 3)
