@@ -56,6 +56,7 @@ class CertsTests(SynchronousTestCase):
             (("a" * 65 + "=10.0.0.1",), "too long for a certificate"),
             (("authority",), "is the authority's"),
             (("a=b/c",), "neither a host name"),
+            (("a=b.example.",), "final dot"),
             (("a=ü.example",), "neither a host name"),
             (("a=10.0.0.1", "b"), "authority': does not exist; name the directory"),
             (("a=10.0.0.1", "--revoke", "a"), "authority': does not exist; name the directory"),

@@ -55,7 +55,7 @@ def _credential_rule(value: str) -> str | None:
 
 
 def _host_rule(value: str) -> str | None:
-    return address_rule(f"{value}:1") and "must be a host name, without a scheme or port"
+    return address_rule(f"{value}:1") and "must be a host name, without a scheme, a port or a final dot"
 
 
 def _sectors_rule(size: int) -> str | None:

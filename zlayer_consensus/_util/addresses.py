@@ -23,6 +23,10 @@ def name_rule(name: object) -> str | None:
 
 def address_rule(value: str) -> str | None:
     """Validate an advertised address: return the rule that it breaks, or None if it is valid."""
+    host, _, _ = value.rpartition(":")
+    if host.endswith("."):
+        return "has a host name with a final dot; leave the dot out"
+
     match = _ADDRESS.fullmatch(value)
     if match is None or not 0 < int(match[3]) < 65536 or len(value) > 255:
         return 'must be "host:port" without a scheme; put an IPv6 address in brackets'

@@ -107,6 +107,8 @@ def checked_host(host: str) -> str:
     try:
         ip_address(host)
     except ValueError:
+        if host.endswith("."):
+            raise click.UsageError(f"{host!r} has a final dot; leave it out") from None
         if address_rule(f"{host}:1") is not None:
             raise click.UsageError(f"{host!r} is neither a host name nor an IP address") from None
     return host
