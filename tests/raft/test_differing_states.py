@@ -1,11 +1,11 @@
-"""The choice of a transfer target, when the states of some voters are known to differ from the majority's."""
+"""A member whose state differs from the majority's does not lead, and no leader chooses it as its successor."""
 
 from __future__ import annotations
 
 from unittest import TestCase
 
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, elected_cluster, numbers, voters
-from zlayer_consensus.raft import CANNOT_LEAD
+from zlayer_consensus.raft import CANNOT_LEAD, Role, SteppedDown
 
 
 class PreferenceTests(TestCase):
@@ -24,14 +24,38 @@ class PreferenceTests(TestCase):
         self.leader.write(*numbers(5))
         self.assertEqual(self.target(), 3)
 
-    def test_rank_counts_more(self) -> None:
+    def test_higher_rank_does_not_make_it_the_target(self) -> None:
         self.leader.core.rank_voters({1: 1, 2: 2, 3: 1})
-        self.assertEqual(self.target(), 2)
+        self.assertEqual(self.target(), 3)
 
-    def test_voter_that_differs_is_the_target_if_no_other_one_responds(self) -> None:
+    def test_there_is_no_target_if_no_other_voter_responds(self) -> None:
         self.cluster[3].crash()
         self.cluster.advance(UNTIL_CONSIDERED_DOWN)
-        self.assertEqual(self.target(), 2)
+        self.assertIsNone(self.target())
+        self.assertIn("has the state of the majority", str(self.leader.refused["t"]))
+
+    def test_leader_with_a_full_disk_stays_if_no_other_voter_has_space(self) -> None:
+        self.cluster[3].input("space", True)
+        self.cluster.advance(1)
+        self.leader.input("space", True)
+        self.assertIsNone(self.leader.core.transferring)
+
+    def test_transfer_that_names_it_succeeds_unless_it_stands_aside(self) -> None:
+        self.leader.input("transfer", "t", 2)
+        self.cluster.advance(0.5)
+        self.assertEqual(self.cluster.leader().id, 2)
+
+    def test_transfer_that_names_it_fails_with_the_reason_if_it_stands_aside(self) -> None:
+        self.cluster[2].input("stand_aside", True)
+        self.leader.input("transfer", "t", 2)
+        self.cluster.advance(UNTIL_CONSIDERED_DOWN)
+        self.assertEqual(self.cluster.leader().id, 1)
+        self.assertIn("stands aside", str(self.leader.refused["t"]))
+
+    def test_leader_that_resigns_asks_another_voter(self) -> None:
+        self.leader.input("stand_aside", True)
+        self.cluster.advance(0.5)
+        self.assertEqual(self.cluster.leader().id, 3)
 
     def test_leader_with_a_full_disk_prefers_another_voter(self) -> None:
         self.leader.input("space", True)
@@ -41,6 +65,48 @@ class PreferenceTests(TestCase):
         self.leader.change("remove", voters(2, 3))
         self.cluster.advance(0.5)
         self.assertEqual(self.cluster.leader().id, 3)
+
+
+class StandingAsideTests(TestCase):
+    def setUp(self) -> None:
+        self.cluster, self.leader = elected_cluster(3)
+
+    def test_leader_resigns_at_once_and_another_voter_leads_without_an_election_timeout(self) -> None:
+        self.leader.input("stand_aside", True)
+        self.assertEqual(self.leader.stepped_down, [SteppedDown("stands_aside")])
+        self.cluster.advance(0.5)
+        self.assertEqual(self.cluster.leader().id, 2)
+
+    def test_member_votes_and_counts_for_the_quorum(self) -> None:
+        self.cluster[2].input("stand_aside", True)
+        self.leader.crash()
+        self.cluster.advance(3 * UNTIL_CONSIDERED_DOWN)
+
+        leader = self.cluster.leader()
+        leader.write(b"entry", seconds=0.5)
+        self.assertEqual((leader.id, leader.core.commit_index), (3, leader.core.last.index))
+
+    def test_candidate_gives_up_its_campaign(self) -> None:
+        self.leader.crash()
+        member = self.cluster[2]
+        self.cluster.cut({2}, {3})
+        member.input("campaign")
+        self.assertIs(member.core.role, Role.PRE_CANDIDATE)
+        member.input("stand_aside", True)
+        self.assertIs(member.core.role, Role.FOLLOWER)
+
+    def test_nobody_is_elected_while_only_this_member_has_the_newest_entry(self) -> None:
+        self.cluster[2].input("stand_aside", True)
+        self.cluster.cut({1, 2}, {3})
+        self.leader.write(b"entry", seconds=0.1)
+        self.leader.crash()
+        self.cluster.heal()
+        self.cluster.advance(5 * UNTIL_CONSIDERED_DOWN)
+        self.assertEqual([self.cluster[each].core.leader_id for each in (2, 3)], [None, None])
+
+        self.cluster[2].input("stand_aside", False)
+        self.cluster.advance(3 * UNTIL_CONSIDERED_DOWN)
+        self.assertEqual(self.cluster.leader().id, 2)
 
 
 class EqualSuccessorsTests(TestCase):

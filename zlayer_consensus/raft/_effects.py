@@ -177,7 +177,9 @@ class StateChange:
     membership: Membership
 
 
-StepDownReason = Literal["no_quorum", "disk_stalled", "no_progress", "no_voter", "newer_term", "transferred", "stopped"]
+StepDownReason = Literal[
+    "no_quorum", "disk_stalled", "no_progress", "no_voter", "stands_aside", "newer_term", "transferred", "stopped"
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -186,8 +188,9 @@ class SteppedDown:
 
     :param reason: ``no_quorum``: no majority responded within the longest election timeout. ``disk_stalled``: a write
         took longer than that, while a majority of others made progress. ``no_progress``: heartbeats get replies, but
-        entries do not reach them. ``no_voter``: a membership change removed this member's vote. ``newer_term``: another
-        member has a newer term. ``transferred``: leadership was transferred. ``stopped``: this member stops.
+        entries do not reach them. ``no_voter``: a membership change removed this member's vote. ``stands_aside``: see
+        ``RaftCore.stand_aside``. ``newer_term``: another member has a newer term. ``transferred``: leadership was
+        transferred. ``stopped``: this member stops.
     :param peer: the member that has the newer term or takes over; otherwise 0.
     """
 
