@@ -2,6 +2,7 @@
 
 from twisted.internet.defer import CancelledError, Deferred, fail
 from twisted.internet.endpoints import clientFromString, connectProtocol, serverFromString
+from twisted.internet.error import ConnectionRefusedError as ConnectionRefused
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
@@ -119,7 +120,10 @@ class TcpNetwork:
         if failure.check(CancelledError) and not self.stopped:
             return failure  # the caller has cancelled the call
         # Without a connection, the request certainly was not sent.
-        raise PeerUnreachable(address, failure.getErrorMessage(), sent=connection.transport is not None)
+        sent = connection.transport is not None
+        # Followers replace a silent leader at once if its port refuses connections.
+        refused = isinstance(failure.value, ConnectionRefused)
+        raise PeerUnreachable(address, failure.getErrorMessage(), sent=sent, refused=refused)
 
     def finish(self, result, call):
         self.calls.discard(call)

@@ -13,16 +13,20 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from twisted.internet import reactor
 from twisted.internet.defer import Deferred
-from twisted.trial.unittest import SynchronousTestCase
+from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from tests import DOCS
 from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
+from tests.kits.system import free_ports
 from zlayer_consensus import Application, command, errors
+from zlayer_consensus.network import ProbeRequest
 from zlayer_consensus.testing import Cluster
+from zlayer_consensus.testing._contracts._network import ENVELOPE
 from zlayer_consensus.testing.simulation import simulate
 
 
@@ -225,3 +229,14 @@ class NextNumberExampleTests(StoreClientTestCase):
 
 
 TransportTests: Any = example("test_transport").TcpNetworkTests
+
+
+class TransportFailoverTests(TestCase):
+    async def test_example_transport_reports_a_refused_connection(self) -> None:
+        """Followers need that to replace a killed leader before their election timeout."""
+        network = example("transport").TcpNetwork(reactor)
+        self.addCleanup(network.stop)
+        (port,) = free_ports(1)
+        with self.assertRaises(errors.PeerUnreachable) as caught:
+            await network.call(f"127.0.0.1:{port}", ENVELOPE, ProbeRequest(), 30.0)
+        self.assertTrue(caught.exception.refused)

@@ -1,12 +1,15 @@
-"""A follower probes its leader when their last connection has closed."""
+"""A follower probes its leader when it is silent, or their last connection has closed."""
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, propose_all
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
 
@@ -61,6 +64,76 @@ class LeaderProbeTests(SynchronousTestCase):
         self.assertIn("leader", {each.metrics().role for each in self.followers})
 
 
+class SilentLeaderTests(SynchronousTestCase):
+    """No closed connection is reported, as in a stock ``Site``."""
+
+    def start(self, **settings: Any) -> None:
+        self.cluster = cluster = NodeCluster(self, **settings)
+        self.leader = cluster.bootstrap(1, 2, 3)
+        cluster.settle()
+        self.address = self.leader.peer_address
+        self.followers = cluster.followers()
+        self.probes: list[int] = []
+        """The sender of each probe that has arrived."""
+        cluster.network.tap = self.record
+
+    def record(self, address: str, envelope: Envelope, request: RpcRequest) -> None:
+        if isinstance(request, ProbeRequest):
+            self.probes.append(envelope.sender_id)
+
+    def silence_leader(self) -> None:
+        """Let the leader send nothing, and its port refuse connections."""
+        self.cluster.network.detach(self.address, silent=True)
+        _ = self.cluster.network.endpoint(self.address).stop()
+
+    def leaders(self) -> set[int | None]:
+        return {each.metrics().leader_id for each in self.followers}
+
+    def test_write_succeeds_before_election_timeout_if_port_refuses_connections(self) -> None:
+        self.start()
+        self.silence_leader()
+        self.cluster.result(self.followers[0].propose(["set", "key", 1]), 1.0)
+
+    def test_leader_is_replaced_if_it_replies_that_it_no_longer_leads(self) -> None:
+        self.start()
+        self.silence_leader()
+        self.cluster.network.attach(self.address, Deposed())
+        self.cluster.until(lambda: any(each.is_leader for each in self.followers), 1.0)
+
+    def test_leader_that_hangs_is_kept_and_gets_one_probe_at_a_time(self) -> None:
+        self.start()
+        self.silence_leader()
+        self.cluster.network.attach(self.address, Hanging())
+        self.cluster.until(lambda: bool(self.probes), 1.0)
+        self.cluster.run(0.7)  # the first probe has not timed out yet
+        self.assertEqual(sorted(self.probes), [each.node_id for each in self.followers])
+        self.assertEqual(self.leaders(), {self.leader.node_id})
+
+    def test_leader_is_probed_again_after_it_has_replied_that_it_leads(self) -> None:
+        self.start()
+        self.silence_leader()
+        self.cluster.network.attach(self.address, Busy())
+        self.cluster.run(0.6)
+        self.assertEqual(set(self.probes), {each.node_id for each in self.followers})
+        self.assertEqual(self.leaders(), {self.leader.node_id})
+
+        self.cluster.network.detach(self.address, silent=True)
+        self.cluster.until(lambda: any(each.is_leader for each in self.followers), SOON)
+
+    def test_healthy_cluster_sends_no_probes(self) -> None:
+        self.start()
+        self.cluster.run(5.0)
+        self.cluster.result(propose_all(self.leader, [["add", "key", 1]] * 100))
+        self.cluster.run(1.0)
+        self.assertEqual(self.probes, [])
+
+    @pytest.mark.slow
+    def test_idle_cluster_with_the_wan_profile_sends_no_probes(self) -> None:
+        self.start(profile="wan")
+        self.cluster.run(10.0)
+        self.assertEqual(self.probes, [])
+
+
 @implementer(IRaftService)
 class Deposed:
     """A former leader that has restarted, and only replies to probes."""
@@ -80,3 +153,17 @@ class Stopped(Deposed):
 
     def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
         return fail(NodeStopped())
+
+
+class Busy(Deposed):
+    """A leader that replies to probes, although its heartbeats are late."""
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        return succeed(ProbeReply(True)) if isinstance(request, ProbeRequest) else Deferred()
+
+
+class Hanging(Deposed):
+    """A leader whose machine accepts connections, while its process does not run."""
+
+    def handle(self, envelope: Envelope, request: RpcRequest) -> Deferred[RpcReply]:
+        return Deferred()
