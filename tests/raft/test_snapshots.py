@@ -413,6 +413,14 @@ class SnapshotInstallTests(TestCase):
             with self.assertRaises(InvalidMessage):
                 node.core.snapshot_offered(2, term, LogId(1, 9), cluster.now)
 
+    def test_snapshot_from_a_later_term_than_its_sender_is_refused(self) -> None:
+        """The log would end in a term that this member has not reached."""
+        cluster, node = self.follower([1])
+        term = node.core.term
+        with self.assertRaises(InvalidMessage):
+            node.core.snapshot_offered(2, term + 1, LogId(term + 2, 9), cluster.now)
+        self.assertEqual(node.core.term, term)
+
     def test_follower_recovers_from_a_crash_at_each_step_of_an_install(self) -> None:
         """After each restart, the log and the snapshot agree, and the follower catches up (H-66)."""
         for crash in ("before", "published", "written", "durable"):
