@@ -11,6 +11,7 @@ from twisted.internet.task import Clock
 from twisted.logger import Logger
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus import Application
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken, NodeStopped, NotLeader, StorageFailed
@@ -318,3 +319,29 @@ class StopTests(DriverTestCase):
         self.driver.stop()
         self.log.complete()
         self.assertNotIn("reply", self.calls)
+
+
+class SlowSingleVoterTests(SynchronousTestCase):
+    def test_status_blames_the_disk_until_the_only_voter_leads(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.bootstrap(1)
+        cluster.stop(1)
+        log = cluster.logs[1].reopened()
+        held: list[Deferred[None]] = []
+        write = log.write
+
+        def write_slowly(change: LogWrite) -> Deferred[None]:
+            held.append(Deferred())
+            return write(change).addCallback(lambda _: held[-1])
+
+        self.patch(log, "write", write_slowly)
+        node = cluster.make(1, log)
+        for _ in ("its vote", "its first entry"):
+            cluster.run(8.0, step=0.1)
+            (problem,) = [each for each in node.metrics().problems if each.kind == "no_quorum"]
+            self.assertIn("It is the only voter, and waits for its disk", problem.text)
+            self.assertNotIn("network", problem.remedy)
+            held[-1].callback(None)
+
+        self.patch(log, "write", write)
+        self.assertTrue(node.metrics().leads)

@@ -36,6 +36,14 @@ class ElectionTests(TestCase):
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
         self.assertEqual(cluster[1].machine[0].term, 0)
 
+    def test_single_node_waits_for_its_own_vote_however_slow_its_disk_is(self) -> None:
+        for seconds in (2.0, 3.2, 60.0):
+            cluster = CoreCluster(1)
+            cluster[1].hold_disk = True
+            cluster.advance(seconds)
+            cluster[1].sync(1)
+            self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
+
     def test_learner_forgets_a_silent_leader(self) -> None:
         """A learner does not campaign, but it must not send clients to a leader that is gone."""
         cluster, leader = elected_cluster(3)
