@@ -20,6 +20,7 @@ from zlayer_consensus.raft import (
     MembershipChange,
     RemoveLearner,
     Role,
+    TimeoutNowRequest,
 )
 
 
@@ -175,6 +176,20 @@ class RefusedChangeTests(TestCase):
         leader.input("transfer", "t", 2)
         leader.change("change", AddLearner(member(4)))
         self.assertIsInstance(leader.refused["change"], TransferInProgress)
+
+
+class RemovedLeaderTests(TestCase):
+    def test_refusal_does_not_name_a_leader_that_was_removed(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.loses = lambda envelope: isinstance(envelope.message, TimeoutNowRequest)
+        leader.change("remove", voters(2, 3))
+        cluster.settle()
+        self.assertEqual(cluster[2].core.leader_id, 1)
+
+        cluster[2].propose(b"late")
+        error = cluster[2].refused["propose"]
+        assert isinstance(error, NotLeader)
+        self.assertIsNone(error.leader_id)
 
 
 class MembershipChangeTests(TestCase):

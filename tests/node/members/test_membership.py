@@ -191,6 +191,20 @@ class MembershipTests(NodeTestCase):
         self.cluster.result(self.leader.remove_member(self.leader.node_id))
         self.cluster.until(lambda: any(each.is_leader for each in others), 0.05)
 
+    def test_refusal_does_not_name_a_leader_that_was_removed(self) -> None:
+        """A follower goes on following that leader until the election."""
+        removed = self.leader.node_id
+        follower = self.follower
+        self.cluster.network.default.delay = (0.02, 0.02)
+        removing = self.leader.remove_member(removed)
+        self.cluster.until(lambda: removed in parts(follower).core.membership.tombstones)
+        self.assertEqual(follower.metrics().leader_id, removed)
+
+        error = self.failureResultOf(follower.transfer_leadership(forward=False), NotLeader).value
+        self.assertEqual((error.leader_id, error.leader_address), (None, ""))
+        self.assertIsNone(follower.serving.leader_member())
+        self.cluster.result(removing)
+
     def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
         """An isolated member learns of its removal when the other members refuse its requests (H-47)."""
         node = self.follower
