@@ -160,6 +160,20 @@ class PurgeTests(TestCase):
         cluster.advance(2.0)
         self.assertEqual(len(cluster[3].commands), MISSED + 8)
 
+    def test_purged_entries_do_not_count_towards_those_kept_for_a_snapshot_transfer(self) -> None:
+        cluster, leader = elected_cluster(3, max_in_snapshot_log_to_keep=0, _max_pinned_log_bytes=4 << 20)
+        cluster.cut({1, 2}, {3})
+        leader.write(*[bytes(1 << 20)] * 5)
+        leader.write(b"last", seconds=0.5)
+        pinned = leader.snapshot().last.index
+        cluster.heal()
+        cluster.hold_transfers = True
+        cluster.advance(6.0)
+
+        leader.write(b"later")
+        leader.snapshot()
+        self.assertEqual(leader.core.purged.index, pinned)
+
     def test_purge_keeps_the_configured_number_of_entries(self) -> None:
         """A follower that is only slightly behind then needs no snapshot (H-65)."""
         _c, leader = elected_cluster(3, max_in_snapshot_log_to_keep=7)
