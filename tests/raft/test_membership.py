@@ -126,6 +126,28 @@ class RefusedChangeTests(TestCase):
         cluster.settle()
         self.assertIn("promote", leader.done)
 
+    def test_learner_that_lacks_few_but_large_entries_is_not_promoted(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        leader.propose(*[bytes(100_000)] * 200)
+        leader.sync()
+        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
+        cluster.settle()
+        leader.change("promote", voters(1, 2))
+        cluster.settle()
+        self.assertIn("promote", leader.done)
+
+    def test_learner_that_lacks_large_entries_from_before_the_start_of_the_leader_is_not_promoted(self) -> None:
+        cluster, leader = elected_cluster(1)
+        leader.write(*[bytes(100_000)] * 200)
+        leader.restart()
+        cluster.advance(0.5)
+        cluster.add_blank(2)
+        leader.change("add", AddLearner(member(2)))
+        while leader.core.progress()[2].match_index == 0:
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
+        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
+
     def test_learner_with_a_full_disk_is_promoted_only_once_it_has_space(self) -> None:
         """As a voter, it would raise the quorum without helping to reach it."""
         cluster, leader = elected_cluster(3, 4)
@@ -415,3 +437,32 @@ class RemovalTests(TestCase):
         cluster.heal()
         cluster.advance(20.0)
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.LEADER, 2))
+
+
+class LargeEntryTests(TestCase):
+    """Large entries do not keep a learner that keeps pace from being promoted."""
+
+    def assert_promoted(self, cluster: CoreCluster, leader: Node) -> None:
+        leader.change("promote", voters(1, 2))
+        cluster.settle()
+        self.assertIn("promote", leader.done, leader.refused)
+
+    def test_learner_may_lack_one_entry_of_any_size(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        leader.propose(bytes(15 << 20))
+        leader.sync()
+        self.assert_promoted(cluster, leader)
+
+    def test_learner_may_lack_entries_that_are_not_committed(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        leader.propose(*[bytes(1 << 20)] * 10)
+        self.assert_promoted(cluster, leader)
+
+    def test_learner_may_lack_the_last_few_entries_of_a_long_series(self) -> None:
+        cluster, leader = elected_cluster(1, 2, max_in_snapshot_log_to_keep=0)
+        leader.write(*[bytes(1 << 20)] * 10)
+        leader.write(b"small")
+        leader.snapshot()
+        leader.propose(*[bytes(1 << 20)] * 3)
+        leader.sync()
+        self.assert_promoted(cluster, leader)

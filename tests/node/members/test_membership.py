@@ -132,6 +132,27 @@ class MembershipTests(NodeTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(promoting).voter_ids, {1, 2, 3, 4})
 
+    def test_promotion_waits_for_learner_that_has_just_missed_a_heartbeat(self) -> None:
+        node = self.blank()
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
+        self.cluster.isolate(node)
+        self.cluster.run(1.0)
+        promoting = self.leader.promote_member(4)
+        self.cluster.run(1.0)
+        self.assertNoResult(promoting)
+        self.cluster.network.heal()
+        self.assertEqual(self.cluster.result(promoting).voter_ids, {1, 2, 3, 4})
+
+    def test_promotion_waits_for_learner_with_a_full_disk(self) -> None:
+        node = self.blank()
+        self.cluster.result(self.leader.add_learner(4, node.peer_address))
+        parts(node).driver.disk_full(True)
+        self.cluster.run(0.3)
+        promoting = self.leader.promote_member(4)
+        self.assertNoResult(promoting)
+        parts(node).driver.disk_full(False)
+        self.assertEqual(self.cluster.result(promoting).voter_ids, {1, 2, 3, 4})
+
     def test_add_voter_times_out_but_promotes_learner_once_it_catches_up(self) -> None:
         """The error says that the promotion is still pending (J-47)."""
         node = self.blank()
