@@ -351,6 +351,48 @@ class MembershipTests(NodeTestCase):
         self.assertEqual(self.leader.metrics().last, last)
 
 
+class PresentVotersTests(NodeTestCase):
+    """``change_membership`` is given the voters that the cluster has."""
+
+    def test_change_succeeds_and_changes_nothing(self) -> None:
+        self.cluster.result(self.leader.add_learner(4, self.cluster.make(4).peer_address))
+        last = self.leader.metrics().last
+        for node in (self.leader, self.follower):
+            for retain in (False, True):
+                membership = self.cluster.result(node.change_membership([3, 2, 1], retain))
+                self.assertEqual((membership.voter_ids, membership.learner_ids), ({1, 2, 3}, {4}))
+        self.assertEqual(self.leader.metrics().last, last)
+
+    def test_single_voter_succeeds(self) -> None:
+        only = self.leader.node_id
+        for _ in range(2):
+            membership = self.cluster.result(self.leader.change_membership([only], retain=True))
+            self.assertEqual(membership.voter_ids, {only})
+
+    def test_leader_without_a_quorum_does_not_succeed(self) -> None:
+        """The others may have elected another leader, and changed the voters."""
+        self.cluster.isolate(self.leader)
+        error = self.cluster.error(self.leader.change_membership([1, 2, 3], timeout=0.5), MembershipRefused)
+        self.assertEqual(error.reason, "not_ready")
+        self.cluster.error(self.leader.change_membership([1, 2, 3], forward=False), NotLeader)
+
+    def test_change_is_refused_until_the_configuration_is_committed_and_not_joint(self) -> None:
+        chosen = [self.leader.node_id, self.follower.node_id]
+        self.cluster.network.default.delay = (0.02, 0.02)
+        first = self.leader.change_membership(chosen, retain=True)
+        for is_joint in (True, False):
+            self.cluster.until(lambda: self.leader.metrics().joint == is_joint)  # noqa: B023
+            error = self.failureResultOf(self.leader.change_membership(chosen), MembershipRefused).value
+            self.assertEqual(error.reason, "in_progress")
+        self.cluster.result(first)
+
+    def test_change_is_refused_if_another_begins_before_the_leader_is_confirmed(self) -> None:
+        same = self.leader.change_membership([1, 2, 3])
+        other = self.leader.remove_member(self.follower.node_id, retain=True)
+        self.assertEqual(self.cluster.error(same, MembershipRefused).reason, "in_progress")
+        self.cluster.result(other)
+
+
 class QuorumTests(NodeTestCase):
     def test_removal_is_refused_if_quorum_would_need_a_just_crashed_voter(self) -> None:
         """Removing one of the two live voters would leave the cluster without a quorum (H-45)."""
