@@ -14,6 +14,8 @@ from zlayer_consensus.raft import (
     AddLearner,
     AppendRequest,
     ChangeAddress,
+    HeartbeatReply,
+    HeartbeatRequest,
     LogId,
     Member,
     Membership,
@@ -437,6 +439,23 @@ class RemovalTests(TestCase):
         cluster.heal()
         cluster.advance(20.0)
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.LEADER, 2))
+
+
+class HoldingBackTests(TestCase):
+    def test_member_that_has_not_replied_for_an_election_timeout_holds_back_the_levels(self) -> None:
+        """Its heartbeats need not have failed yet, if the leader itself was not running."""
+        cluster, leader = elected_cluster(3)
+        for node in cluster.nodes.values():
+            node.core._s.levels = node.core.levels._replace(application=2)
+            node.core.states_agree(0)
+        cluster.advance(0.5)
+        self.assertEqual(leader.core.holding_back, ())
+
+        cluster.sleep(cluster.config.election_timeout_max + 1)
+        leader.input("heartbeat")
+        cluster.deliver(*cluster.sent(HeartbeatRequest, target=2))
+        cluster.deliver(*cluster.sent(HeartbeatReply, source=2))
+        self.assertEqual(leader.core.holding_back, (3,))
 
 
 class LargeEntryTests(TestCase):
