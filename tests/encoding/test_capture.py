@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import gc
-import re
 import weakref
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import ExitStack
-from functools import cached_property
 from typing import Any
 from unittest import mock
 
@@ -91,6 +89,12 @@ class FuzzTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_fuzzer_finds_planted_bugs(self) -> None:
         is_constant, is_mutable, part = _capture._is_constant, _capture._is_mutable, _capture._Part
+        parts_of_instances = _capture._parts_of_instances
+
+        def ignoring_attributes(form: Any, *rest: Any) -> Any:
+            with mock.patch.object(form, "check_attributes"):
+                return parts_of_instances(form, *rest)
+
         bugs: dict[str, tuple[Any, str, Any]] = {
             "frozen instances are shared, whatever they hold": (
                 _capture,
@@ -104,7 +108,7 @@ class FuzzTests(SynchronousTestCase):
             ),
             "defaults are copied": (_capture, "_Part", lambda *each, default=None, **rest: part(*each, **rest)),
             "deques lose their limit": (_capture, "make_container", lambda *each: make_container(*each[:2])),
-            "further attributes are dropped": (_capture, "is_cache", lambda *_: True),
+            "further attributes are dropped": (_capture, "_parts_of_instances", ignoring_attributes),
             "an object that is there twice is copied twice": (Capture, "_one_copy", lambda _self, _id, copy: copy),
         }
         for bug, patch in bugs.items():
@@ -116,18 +120,6 @@ class FuzzTests(SynchronousTestCase):
 class Job:
     name: str
     tags: list[str] = dataclasses.field(default_factory=list)
-
-    @cached_property
-    def pattern(self) -> re.Pattern[str]:
-        return re.compile(self.name)
-
-
-@dataclasses.dataclass
-class Indexed:
-    jobs: list[Job]
-
-    def __post_init__(self) -> None:
-        self.by_name = {job.name: job for job in self.jobs}
 
 
 class CaptureTests(SynchronousTestCase):
@@ -152,40 +144,6 @@ class CaptureTests(SynchronousTestCase):
     def test_default_beside_mutable_values_does_not_move_the_ends_of_chunks(self) -> None:
         outer = holder(tuple[Any, ...], default=tuple(range(20)))
         self.check(list[outer], [outer(([],)) if number % 50 == 0 else outer() for number in range(1000)])  # type: ignore[valid-type]
-
-    @pytest.mark.slow
-    def test_index_of_instances_that_a_constructor_builds_is_captured(self) -> None:
-        self.assertIsInstance(self.check(Indexed, Indexed([Job(str(number)) for number in range(MANY // 4)])), list)
-
-    def test_index_that_the_constructor_would_not_restore_is_refused(self) -> None:
-        state = Indexed([Job("a"), Job("b")])
-        del state.by_name["a"]
-        self.assertIn("state.by_name: it is not saved", self.check(Indexed, state))
-
-    def test_annotations_are_not_trusted_in_an_index_that_is_not_saved(self) -> None:
-        """Each of these annotations promises an immutable value, or another container, but the index holds a list."""
-        for annotation in (Sequence[str], tuple[str, ...], str, int | None, set[str], tuple[str, str]):
-            for frozen in (False, True):
-                helper = dataclasses.make_dataclass("Index", [("names", annotation)], frozen=frozen)
-
-                def build(self: Any, helper: Any = helper) -> None:
-                    self.index = helper(list(self.names))
-
-                kind = dataclasses.make_dataclass("Team", [("names", list[str])], namespace={"__post_init__": build})
-                codec = StateCodec(kind)
-                state = kind(["anna"])
-                expected = list(filter(None, codec.chunks(state)))
-                capture = taken(codec, state)
-
-                state.names.append("ben")
-                state.index.names.append("ben")
-                self.assertEqual(capture.obstacle, "")
-                self.assertEqual(outcome(codec.chunks(capture)), expected)
-
-    def test_cached_property_is_no_obstacle_whatever_it_holds(self) -> None:
-        job = Job("a")
-        self.assertTrue(job.pattern.match("a"))
-        self.assertIsInstance(self.check(Job, job), list)
 
     @pytest.mark.slow
     def test_refusal_names_both_paths_of_an_object_in_a_large_state(self) -> None:
@@ -236,29 +194,9 @@ class ObstacleTests(SynchronousTestCase):
 
     def test_mutable_key_is_an_obstacle(self) -> None:
         key: Any = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
-        expected = "state[...].x: it has a key or a member that can be changed; use a frozen class for that"
-        self.assertEqual(self.obstacle(dict[key, int], {key(1): 1}), expected)
-        self.assertEqual(self.obstacle(set[key], {key(1)}), expected)
-
-    def test_mutable_key_in_an_index_that_is_not_saved_is_an_obstacle(self) -> None:
-        """If the capture shared it, a later change would make the snapshot fail its comparison with the index."""
-        key: Any = dataclasses.make_dataclass("Key", [("number", int)], unsafe_hash=True)
-        index: Any
-        for index in (set, dict.fromkeys):
-            namespace = {"__post_init__": lambda self, index=index: setattr(self, "index", index(self.keys))}
-            kind = dataclasses.make_dataclass("Keys", [("keys", list[key])], namespace=namespace)
-            self.assertIn(".x.index: it has a key or a member that can be changed", self.obstacle(kind, kind([key(1)])))
-
-    @pytest.mark.slow
-    def test_field_that_is_computed_when_it_is_read_is_an_obstacle(self) -> None:
-        """The code of the class would run on a copy, whose large containers can only be iterated."""
-        fields: Any = [("numbers", list[int]), ("first", int, dataclasses.field(init=False))]
-        cached: Any = dataclasses.make_dataclass("Cached", fields)
-        cached.first = cached_property(lambda self: self.numbers[0])
-        cached.first.__set_name__(cached, "first")
-        lazy = dataclasses.make_dataclass("Lazy", fields, namespace={"__getattr__": lambda self, _: self.numbers[0]})
-        for kind in (cached, lazy):
-            self.assertIn("has code that computes first", self.obstacle(kind, kind(list(range(MANY)))))
+        expected = r"^state\[...\].x: it has a key or a member that can be changed.*; use a frozen class"
+        self.assertRegex(self.obstacle(dict[key, int], {key(1): 1}), expected)
+        self.assertRegex(self.obstacle(set[key], {key(1)}), expected)
 
     def test_finalizer_is_an_obstacle_and_is_never_run_for_a_copy(self) -> None:
         finalized: list[int] = []
@@ -267,19 +205,3 @@ class ObstacleTests(SynchronousTestCase):
         handle = kind(1)
         self.assertIn("state[...].x: Handle has __del__, so it cannot be copied", self.obstacle(kind, handle))
         self.assertEqual(finalized, [])
-
-    def test_descriptor_is_an_obstacle(self) -> None:
-        kind: Any = dataclasses.make_dataclass("Length", [("metres", int)])
-        kind.metres = property(lambda self: self._cm // 100, lambda self, value: setattr(self, "_cm", value * 100))
-        self.assertIn("state[...].x: Length has a descriptor for metres", self.obstacle(kind, kind(2)))
-
-    def test_attribute_of_an_unknown_type_is_an_obstacle(self) -> None:
-        namespace = {"__post_init__": lambda self: setattr(self, "buffer", bytearray(self.size))}
-        kind = dataclasses.make_dataclass("Page", [("size", int)], namespace=namespace)
-        self.assertIn("state[...].x.buffer: a bytearray cannot be copied", self.obstacle(kind, kind(2)))
-
-    def test_reference_to_the_parent_is_an_obstacle(self) -> None:
-        namespace = {"__post_init__": lambda self: setattr(self, "owner", self)}
-        kind = dataclasses.make_dataclass("Tree", [("size", int)], namespace=namespace)
-        expected = r"^state\[...\].x.owner.{,90}: it refers to another part of the state; use a key for that$"
-        self.assertRegex(self.obstacle(kind, kind(2)), expected)

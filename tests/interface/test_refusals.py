@@ -52,8 +52,9 @@ class ClosedToday(Closed):
 class SoldOut(zc.DomainError):
     item: str
 
-    def __post_init__(self) -> None:
-        self.hint = f"ask for {self.item} tomorrow"
+    @property
+    def hint(self) -> str:
+        return f"ask for {self.item} tomorrow"
 
     def __str__(self) -> str:
         return f"{self.item} is sold out"

@@ -26,9 +26,9 @@ from tests.kits.turns import turn
 from zlayer_consensus._access.rights import ANYBODY, Principal
 from zlayer_consensus._encoding.plain import make_container
 from zlayer_consensus._encoding.raft_types import EncodedCommand
+from zlayer_consensus._encoding.typed import Record
 from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.daemon._api._clients._json_calls import JsonCalls
-from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.node._execution import _large_calls
 from zlayer_consensus.node._execution._runner import Runner
 
@@ -342,12 +342,13 @@ class DecodingTests(LargeCallCase):
         return max(counts)
 
     def test_large_timers_that_are_due_together_are_decoded_in_a_worker(self) -> None:
+        self.record_decoding()
         self.serve()
         self.propose(Basket.add_later())
         self.assertEqual(self.most_in_one_turn(1.5), 0)
         self.assertEqual(self.cluster.result(self.node.read_state(lambda basket: basket.count)), 300)
 
-    def test_constructors_of_arguments_and_results_for_a_subscriber_run_in_a_worker(self) -> None:
+    def test_subscriber_gets_arguments_and_results_without_a_constructor_in_the_event_loop(self) -> None:
         self.serve()
         changes: list[Any] = []
         self.node.on_state_change(changes.append)
@@ -358,21 +359,6 @@ class DecodingTests(LargeCallCase):
         expected = [(Basket.add([Item(amount)]), [Item(amount)]) for amount in range(5)]
         self.assertEqual([(each.command, each.result) for each in changes], [*expected, (Basket.make(), Item())])
 
-    def test_status_reports_a_constructor_that_hangs_for_a_subscriber(self) -> None:
-        self.serve()
-        self.node.on_state_change(lambda _: None)
-
-        def decode(call: bytes, result: bytes) -> tuple[bytes, bytes]:
-            spend(20)
-            return call, result
-
-        with patch.object(parts(self.node).applied.machine, "decode_logged", decode):
-            proposing = self.node.propose(Basket.make(), timeout=60)
-            for seconds, expected in (3, False), (5, True), (20, False):
-                self.cluster.run(seconds)
-                self.assertEqual("decoding_hangs" in [each.kind for each in self.node.metrics().problems], expected)
-        self.assertEqual(self.cluster.result(proposing), Item())
-
     def test_constructors_for_a_check_run_in_a_worker_and_commands_keep_their_order(self) -> None:
         seen: list[int] = []
         self.serve(check_command=lambda _state, call, _quota: seen.append(call.arguments["items"][0].amount))
@@ -381,11 +367,11 @@ class DecodingTests(LargeCallCase):
             self.cluster.result(each)
         self.assertEqual((seen, constructed), (list(range(9)), []))
 
-    def test_call_that_cannot_be_decoded_for_a_check_fails_alone(self) -> None:
+    def test_call_that_cannot_be_decoded_or_whose_constructor_hangs_fails_alone(self) -> None:
         self.serve(check_command=lambda _state, _call, _quota: None)
         items: list[dict[str, Any]] = [{}, {"note": "slow"}, {"price": 1}, {}]
         first, hanging, unknown, last = (self.submit("add", each) for each in items)
-        self.assertIn("method_timeout", str(self.assertRaises(InvalidMessage, self.cluster.result, hanging)))
+        self.assertIn("method_timeout", str(self.assertRaises(zc.DomainError, self.cluster.result, hanging)))
         self.assertRaises(zc.UnknownCall, self.cluster.result, unknown)
         self.assertLess(self.cluster.result(first).index, self.cluster.result(last).index)
 
@@ -400,13 +386,19 @@ class DecodingTests(LargeCallCase):
         call = EncodedCommand(getattr(Basket, method)([]), encoded(method, [item]))
         return self.node.serving.propose_encoded(call, timeout=60)
 
-    def hide_constructors(self) -> None:
-        """Have items decoded in the event loop, like those of a class without a constructor."""
-        for name in ("slow_calls", "slow_results"):
-            self.patch(zc.Application(Basket).types, name, frozenset())
+    def record_decoding(self) -> None:
+        """Let ``constructed`` also have the items that are decoded in the event loop, which runs no constructor."""
+        build = Record.build
+
+        def recording(form: Record, fields: dict[str, Any]) -> Any:
+            if form.kind is Item:
+                constructed.append(fields)
+            return build(form, fields)
+
+        self.patch(Record, "build", recording)
 
     def test_subscriber_gets_one_large_call_in_a_turn(self) -> None:
-        self.hide_constructors()
+        self.record_decoding()
         self.serve()
         self.propose(Basket.add_later())
         changes: list[Any] = []
@@ -418,7 +410,7 @@ class DecodingTests(LargeCallCase):
             if command.arguments["items"][0].amount:
                 raise zc.DomainError("refused", "it is refused")
 
-        self.hide_constructors()
+        self.record_decoding()
         self.serve(check_command=check)
         calls = [Basket.add([Item(amount, "a" * 1500)] * 50) for amount in (1, 1, 1, 0, 0, 0)]
         proposals = [self.node.propose(each, retry=False) for each in calls]

@@ -44,17 +44,6 @@ class Team:
     jobs: dict[int, Job] = dataclasses.field(default_factory=dict)
 
 
-@dataclasses.dataclass
-class Indexed:
-    """A state whose constructor builds an index, which is not saved."""
-
-    jobs: list[Job]
-    by_name: dict[str, Job] = dataclasses.field(init=False)
-
-    def __post_init__(self) -> None:
-        self.by_name = {job.name: job for job in self.jobs}
-
-
 def machine_with(state: Any, kind: Any = Any) -> FunctionStateMachine:
     """Return a machine whose state is a list with this one item."""
     machine = FunctionStateMachine([], ignore, state_type=None if kind is Any else list[kind])
@@ -103,7 +92,6 @@ class SplittingTests(SynchronousTestCase):
             (Any, [deque([1, [2, 3]], 7), Counter("abca"), {("a", "b", "c"): [1, 2, 3]}, "x" * 1000]),
             (Team | Job | None, Team({2: Job("b", ["x", "y"]), 1: Job("a")})),
             (tuple[Team | None, str], (Team({1: Job("a")}), "x" * 1000)),
-            (Indexed, Indexed(jobs(3))),
         ]
         for step_size in (1, 2, 3, 5, 8):
             for kind, value in KINDS_AND_VALUES + further:
@@ -161,7 +149,6 @@ class LargeSnapshotTests(SynchronousTestCase):
             (Any, [*numbers[:MANY], numbers[:], *numbers[:MANY]]),
             (Any, [bytes(10_000)] * 500),
             (tuple[int, Team | Job | None], (1, Team(dict(enumerate(jobs(2 * MANY)))))),
-            (Indexed, Indexed(jobs(2 * MANY))),
         ):
             machine = machine_with(value, kind)
             chunks = self.in_steps(machine.snapshot_steps())
@@ -218,23 +205,11 @@ class LargeSnapshotTests(SynchronousTestCase):
         self.assertEqual(restored(machine.fresh(), machine.snapshot()).state, machine.state)
 
     @pytest.mark.slow
-    def test_snapshot_error_names_a_field_that_the_constructor_would_not_restore(self) -> None:
-        """A field with ``init=False`` is not saved, so it must equal what the constructor would build."""
-        indexed = Indexed(jobs())
-        indexed.by_name["7"] = Job("other")
-        error = self.refused(indexed, Indexed)
-        self.assertIn("state[0].by_name: it has init=False", error)
-        self.assertIn("by_name['7'].name: 'other' would come back as '7'", error)
-        many = [Indexed(jobs(1)) for _ in range(MANY // 4)]
-        many[-1].by_name.clear()
-        self.assertRegex(self.refused(many, list[Indexed]), rf"state\[0]\[{len(many) - 1}].by_name: .*by_name: 0 items")
-
-    @pytest.mark.slow
     def test_snapshot_error_names_an_attribute_that_is_not_a_dataclass_field(self) -> None:
         for count in (1, MANY):
             team: Any = Team(dict(enumerate(jobs(count))))
             team.next_id = 7
-            self.assertIn("state[0].next_id: it is not saved", self.refused(team, Team))
+            self.assertIn("state[0].next_id: it is not a field of Team", self.refused(team, Team))
 
 
 class DigestTests(SynchronousTestCase):

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from zlayer_consensus.errors import CallFailed, ConversionError
+from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.replicated._fields import shape_of_fields
 from zlayer_consensus.replicated._fields._migration import MigrationFailed
 
@@ -65,10 +65,6 @@ def with_constructor(script: str, *attributes: tuple[Any, ...], frozen: bool = F
     return make_dataclass("Hold", attributes, namespace=namespace, frozen=frozen)
 
 
-def without_init(name: str, kind: Any, default: object) -> tuple[Any, ...]:
-    return name, kind, field(init=False, default=default)
-
-
 def keyed_by(hold: Any, migrations: dict[Any, Any] | None = None) -> Any:
     return release(migrations, hold=hold, holds=(dict[hold, int], dict))
 
@@ -80,38 +76,41 @@ class ConstructorTests(SynchronousTestCase):
     FILL_TOKEN = "import secrets; self.token = self.token or secrets.token_hex()"
     LOWER = "object.__setattr__(self, 'customer', self.customer.lower())"
 
-    def assert_unreadable(self, member: Member, text: str) -> None:
-        for call in (member.ask, member.run):
-            error = self.assertRaises((ConversionError, CallFailed), call, "r = list(self.holds.items())")
-            self.assertIn(text, str(error))
-            self.assertIn("migration", str(error))
+    def assert_check_fails(self, member: Member, text: str) -> None:
+        """Assert what ``zconsensus check`` finds."""
+        self.assertIn(text, str(self.assertRaises(ConversionError, member.machine.verify)))
 
-    def test_an_item_that_a_new_constructor_would_change_is_not_read(self) -> None:
+    def test_a_new_attribute_keeps_its_default_although_a_new_constructor_would_fill_it_in(self) -> None:
         old = started(seats(item(CUSTOMER)), ANNA)
         new = Member(seats(with_constructor(self.FILL_TOKEN, CUSTOMER, self.TOKEN)), old)
-        self.assert_unreadable(new, "holds['A1']: a constructor changes")
+        for call in (new.ask, new.run):
+            self.assertEqual(call("r = self.holds['A1'].token"), "''")
+        self.assert_check_fails(new, "holds['A1']: the constructor of Hold would change token")
 
-    def test_a_change_in_place_inside_a_nested_object_is_noticed(self) -> None:
+    def test_the_check_notices_a_change_in_place_inside_a_nested_object(self) -> None:
         def holds_of(hold: Any) -> Any:
             return release(hold=hold, holds=(dict[str, list[hold]], dict))
 
         tags = ("tags", list[str])
         old = started(holds_of(item(tags)), "self.holds['A1'] = [self.HOLD(['b', 'a'])]")
         new = Member(holds_of(with_constructor("self.tags.sort()", tags)), old)
-        self.assert_unreadable(new, "a constructor changes")
+        self.assertEqual(new.run("r = self.holds['A1'][0].tags"), "['b', 'a']")
+        self.assert_check_fails(new, "would change tags from ['b', 'a'] to ['a', 'b']")
 
-    def test_a_key_that_a_new_constructor_would_change_is_not_read(self) -> None:
+    def test_a_key_that_a_new_constructor_would_change_is_read_as_it_was_stored(self) -> None:
         old = started(keyed_by(item(CUSTOMER, frozen=True)), "self.holds[self.HOLD('Anna')] = 1")
         new = Member(keyed_by(with_constructor(self.LOWER, CUSTOMER, frozen=True)), old)
-        self.assert_unreadable(new, "in a key: a constructor changes")
+        self.assertEqual(new.run("r = list(self.holds)"), "[Hold(customer='Anna')]")
+        self.assert_check_fails(new, "in a key: the constructor of Hold would change customer")
 
-    def test_a_migration_stores_what_a_new_constructor_fills_in(self) -> None:
+    def test_a_migration_has_to_fill_in_what_a_new_constructor_would(self) -> None:
         old = started(seats(item(CUSTOMER)), ANNA)
         hold = with_constructor(self.FILL_TOKEN, CUSTOMER, self.TOKEN)
-        new = Member(seats(hold, {"tokens": lambda data: None}), old)
-        token = new.ask("r = self.holds['A1'].token")
-        self.assertNotEqual(token, "''")
-        self.assertEqual(Member(new.cls, new).ask("r = self.holds['A1'].token"), token)
+        error = self.assertRaises(MigrationFailed, Member, seats(hold, {"tokens": lambda data: None}), old)
+        self.assertIn("holds['A1']: the constructor of Hold would change token", str(error))
+
+        new = Member(seats(hold, {"tokens": lambda data: data["holds"]["A1"].update(token="t")}), old)
+        self.assertEqual(new.ask("r = self.holds['A1'].token"), "'t'")
 
     def test_an_item_that_a_new_constructor_leaves_as_it_is_can_be_read(self) -> None:
         attributes = (CUSTOMER, ("seats", frozenset[str]), ("price", Decimal), ("ttl", int, 60))
@@ -119,11 +118,6 @@ class ConstructorTests(SynchronousTestCase):
         old = started(seats(item(*attributes)), script)
         new = Member(seats(with_constructor("self.customer = self.customer.lower()", *attributes[:-1])), old)
         self.assertEqual(new.ask("r = self.holds['A1'].price"), "Decimal('1.10')")
-
-    def test_an_item_can_be_read_if_its_constructor_gives_it_an_equal_value(self) -> None:
-        hold = with_constructor("self.prices = set(map(float, self.prices))", ("prices", set[float]))
-        member = started(seats(hold), "self.holds['A1'] = self.HOLD(set()); self.holds['A1'].prices.add(2)")
-        self.assertEqual(member.ask("r = self.holds['A1'].prices"), "{2.0}")
 
     def test_old_code_can_read_an_item_although_its_constructor_copies_a_part_with_a_new_attribute(self) -> None:
         def with_part(*attributes: tuple[Any, ...]) -> Any:
@@ -137,30 +131,17 @@ class ConstructorTests(SynchronousTestCase):
         new.run("self.holds['A1'] = self.HOLD(self.HOLD.PART('anna')); self.holds['A1'].part.ttl = 5")
         self.assertEqual(Member(old.cls, new).ask("r = self.holds['A1'].part.customer"), "'anna'")
 
-    def test_a_migration_fails_if_a_new_constructor_makes_two_keys_equal(self) -> None:
-        old = started(
-            keyed_by(item(CUSTOMER, frozen=True)), "self.holds = {self.HOLD('Anna'): 9, self.HOLD('anna'): 1}"
+    def test_a_migration_fails_if_two_keys_become_equal(self) -> None:
+        def add_a_key_with_its_default_left_out(data: dict[str, Any]) -> None:
+            [key] = data["holds"]
+            data["holds"][type(key)(customer="anna")] = 1
+
+        hold = item(CUSTOMER, self.TOKEN, frozen=True)
+        old = started(keyed_by(hold), "self.holds = {self.HOLD('anna'): 9}")
+        error = self.assertRaises(
+            MigrationFailed, Member, keyed_by(hold, {"keys": add_a_key_with_its_default_left_out}), old
         )
-        new = keyed_by(with_constructor(self.LOWER, CUSTOMER, frozen=True), {"keys": lambda data: None})
-        error = self.assertRaises(MigrationFailed, Member, new, old)
         self.assertIn("its key becomes equal to an earlier one", str(error))
-
-    def test_a_stored_attribute_that_gets_init_false_needs_a_migration(self) -> None:
-        def delete_visits(data: dict[str, Any]) -> None:
-            del data["holds"]["A1"]["visits"]
-
-        old = started(seats(item(CUSTOMER, ("visits", int, 0))), f"{ANNA}; self.holds['A1'].visits = 3")
-        hold = item(CUSTOMER, without_init("visits", int, 0))
-        self.assertIn("holds[...].visits has init=False", Member(seats(hold), old, leads=False).unfit())
-        self.assertEqual(Member(seats(hold, {"visits": delete_visits}), old).ask("r = self.holds['A1'].visits"), "0")
-
-    def test_a_release_that_has_removed_init_false_can_be_rolled_back(self) -> None:
-        derive = "self.length = len(self.customer)"
-        old = started(seats(with_constructor(derive, CUSTOMER, without_init("length", int, 0))), ANNA)
-        new = Member(seats(item(CUSTOMER, ("length", int, 0))), old)
-        again = Member(old.cls, new)
-        again.run("self.holds['A2'] = self.HOLD('bo')")
-        self.assertEqual(again.ask("r = [each.length for each in self.holds.values()]"), "[4, 2]")
 
 
 class DefaultTests(SynchronousTestCase):

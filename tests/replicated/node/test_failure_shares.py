@@ -11,7 +11,7 @@ import pytest
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.deploys import Account, Database, DeployTestCase, release_of
 from tests.kits.storage.executor import HeldExecutor
-from zlayer_consensus._encoding.typed import TypedCodec, codec_for
+from zlayer_consensus._encoding.typed import TypedCodec
 from zlayer_consensus.errors import ConversionError, is_too_large
 from zlayer_consensus.replicated import Sample
 from zlayer_consensus.replicated._node._failure_shares import AT_ONE_MEMBER, fails_too_often, updated_shares
@@ -109,7 +109,7 @@ def test_value_is_not_too_large_because_a_constructor_says_so() -> None:
     order = Order(5)
     order.count += 1
     with pytest.raises(ConversionError, match="at most 5 items") as raised:
-        codec_for(Order, "result").encode(order)
+        zc.declare_raft_types(Order).encode_request(order)
     assert not is_too_large(raised.value)
 
 

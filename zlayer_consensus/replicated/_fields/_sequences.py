@@ -177,7 +177,8 @@ class _Sequence(Collection, MutableSequence[Any]):
         codec = self._reader.codec
         stored = self._stored
         if self._is_whole:
-            yield from replacement(codec.name, None if self._is_cleared else stored, codec.encode_whole(self._tail))
+            old = None if self._is_cleared else stored
+            yield from replacement(codec.name, old, codec.encode_whole(self._tail, old))
             return
         first = self._first
         end = self._end
@@ -185,7 +186,7 @@ class _Sequence(Collection, MutableSequence[Any]):
         changed = []
         for at in sorted(self._assigned if codec.is_immutable else self._used):
             if first <= at < end:
-                data = codec.encode(self._used[at], at + shift)
+                data = codec.encode(self._used[at], at + shift, [stored[at]])
                 if data != stored[at]:
                     changed.append((at, 1, [data]))
         # As separate changes, since one change costs as much as the items between its first edit and its last.

@@ -1,0 +1,32 @@
+"""Calls in JSON to a ``Cluster``, as ``curl`` and the command line send them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Coroutine
+from typing import Any
+
+from twisted.internet.defer import Deferred
+
+from zlayer_consensus._encoding.calls import ANY_IN_JSON
+from zlayer_consensus.client._calls import Calls, unparsed
+from zlayer_consensus.testing import Cluster
+
+_TIMEOUT = 10
+
+
+def send_json(cluster: Cluster[Any, Any, Any], call: dict[str, Any], *, is_query: bool = False) -> Any:
+    """Send a call such as ``{"Pay": {"cents": 1}}``, and return its result."""
+    client = cluster.twisted_client()
+    calls = Calls(client._calls._cluster.connection, ANY_IN_JSON)
+    data = json.dumps(call).encode()
+
+    sending: Coroutine[Any, Any, Any]
+    if is_query:
+        sending = calls.query(data, _TIMEOUT, False, unparsed)
+    else:
+        sending = calls.propose(data, _TIMEOUT, unparsed)
+    try:
+        return json.loads(cluster.wait(Deferred.fromCoroutine(sending)).body)
+    finally:
+        cluster.wait(client.close())
