@@ -92,7 +92,7 @@ def measure_payments(
 ) -> Iterator[Row]:
     """Yield a row for each call, system and way, with the rate for each number of callers.
 
-    :param against: another checkout, of 0.6.0 or later, whose nodes are measured with its own clients.
+    :param against: another checkout, whose nodes are measured with its own clients.
     """
     rows: dict[tuple[str, str, str], Row] = {}
     with ExitStack() as stack:

@@ -180,7 +180,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             before=f"""{CLUSTER}
                 zconsensus put greeting hello --config cluster/node-1/node.toml
                 echo logo >logo.png
-                touch constraints.txt zlayer_consensus-{VERSION}-py3-none-any.whl
+                touch constraints.txt zlayer_consensus-{VERSION.partition(".dev")[0]}-py3-none-any.whl
             """,
             meanwhile={
                 "zconsensus get greeting --config new": "start_nodes new",

@@ -1,1 +1,1 @@
-"""Files and messages that released versions wrote, in a directory for each version. Never change them."""
+"""Files and messages that released versions wrote. Never change them."""

@@ -225,6 +225,8 @@ async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> 
 
 async def main(reactor: Any) -> None:
     """Write the data, unless this version has some."""
+    if ".dev" in VERSION:
+        sys.exit(f"{VERSION} is not a release; set the version first")
     target = RELEASES / VERSION
     if target.exists():
         sys.exit(f"{target} exists; the data of a release is never written again")

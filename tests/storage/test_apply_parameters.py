@@ -49,7 +49,7 @@ class Shop:
 @pytest.mark.parametrize("apply", [optional, partial(optional), Shop(), Shop().__call__])
 @pytest.mark.parametrize("declare", [FunctionStateMachine, MemStateMachine])
 def test_optional_third_parameter_is_refused_with_both_corrections(declare: Any, apply: Any) -> None:
-    advice = r"0\.8\.0 passed the context as dry_run.*remove the default.*\* before dry_run.*needs a new version"
+    advice = r"dry_run is meant for the context, remove its default.*\* before dry_run"
     with pytest.raises(TypeError, match=advice):
         declare([], apply)
 

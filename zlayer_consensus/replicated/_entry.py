@@ -13,7 +13,7 @@ MAX_ENTRY_BYTES: Final = 8 << 20
 VERDICT: Final = b"_zconsensus_verdict"
 """The ``call`` of a last part that only records how a release has done on probation."""
 TAKEOVER: Final = b"_zconsensus_takeover"
-"""The ``call`` of a takeover without migrations. In entries of version 0.4.0 it is empty."""
+"""The ``call`` of a takeover without migrations."""
 _HEAD: Final = Struct("<BIII")
 """The kind, the checksum, and the lengths of the call and of the outcome."""
 _CALL_HEAD: Final = Struct("<QQII")

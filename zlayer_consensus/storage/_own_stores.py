@@ -22,7 +22,7 @@ _KINDS: Final = ("log", "snapshot")
 _HAS_CLUSTER: Final = "own-log-has-cluster"
 _MAX_NAME: Final = 200
 _UNNAMED: Final = "a store of your own"
-"""The name of a store whose mark is empty. Version 0.5.0 left marks empty, and so does an operator who creates one."""
+"""The name of a store whose mark is empty, as it is if an operator has created it."""
 
 
 def own_stores(directory: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""State machines that hold many objects of one shape each. They use only names that 0.6.0 has, too."""
+"""State machines that hold many objects of one shape each."""
 
 from __future__ import annotations
 

@@ -192,7 +192,7 @@ class DeployTests(ReleaseTestCase):
 
     @pytest.mark.slow
     def test_follower_does_not_take_a_takeover_for_the_empty_entry_that_it_has_forwarded(self) -> None:
-        self.patch(_takeover, "TAKEOVER", b"")  # as version 0.4.0 writes it
+        self.patch(_takeover, "TAKEOVER", b"")  # so that the takeover has the bytes of the forwarded entry
         follower = self.cluster.nodes[self.other]
         self.propose(First.hold("A2"), follower)
         self.restart(self.one, Second)
