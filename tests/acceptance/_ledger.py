@@ -35,7 +35,10 @@ else:  # this is the copy
     import _ledger_machine
     from _ledger_models import Entry
 
-if not _ledger_machine.IS_CORRECTED:
+FORMER = "LEDGER_RUNS_FORMER"
+"""This variable is in the environment of the processes that run the former version of the package."""
+
+if FORMER in os.environ:
     _ledger_migration: Any = _ledger_machine
 else:
     _ledger_migration = import_module(_ledger_machine.__name__.replace("machine", "migration"))
@@ -156,8 +159,7 @@ class Ledger:
 
     def _append_to_machine(self, item: str, timeout: float | None) -> None:
         """Check that the values of the call, of its result and of its refusal arrive."""
-        # For a client of the former version, a field that is set to its default does not arrive as set.
-        entry = Entry(item=item, note="") if _ledger_machine.IS_CORRECTED else Entry(item=item)
+        entry = Entry(item=item, note="")
         source = IPv4Address("192.0.2.7")
         weight = len(item) % 2
         try:

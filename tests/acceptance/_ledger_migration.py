@@ -1,4 +1,4 @@
-"""Version 2 of the state machine in ``_ledger_machine``, whose corrected source is its ``previous`` copy.
+"""Version 2 of the state machine in ``_ledger_machine``, which is its ``previous`` copy.
 
 Only the current version of the package runs it, so the toolkit and the application are upgraded at once.
 """

@@ -1,6 +1,6 @@
 """Upgrades a cluster of each kind from the former minor version, and rolls it back, under load from both versions.
 
-``python -m tests.acceptance.upgrade FORMER_CHECKOUT [--began-on OLDER_CHECKOUT]``
+``python -m tests.acceptance.upgrade FORMER_CHECKOUT``
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "diges
 TAKEOVERS = 5
 ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
 REFUSAL = "start the version that the other members run"
-TOO_OLD = "the cluster is too old"
 
 
 @cache
@@ -54,15 +53,19 @@ def version_and_level(checkout: Path) -> tuple[str, int]:
     return version, int(level)
 
 
+def _levels_in(status: dict[str, Any]) -> tuple[int, int]:
+    """Return the toolkit level and the application's version at which a member's cluster works."""
+    return status["cluster_toolkit_level"], status["cluster_version"]
+
+
 class MixedCluster(LocalCluster):
     """A cluster whose members can run different checkouts."""
-
-    older: Path | None = None
-    """The checkout before the former one, if the cluster begins on it."""
 
     def choose(self, checkout: Path, hold: bool = False) -> dict[str, str]:
         """Set the code and ``hold_feature_levels`` of the members that start next, and return their environment."""
         settings = {"ZCONSENSUS_RAFT__HOLD_FEATURE_LEVELS": "true"} if hold else {}
+        if checkout != CURRENT:
+            settings[_ledger.FORMER] = "true"
         self._environment = {**os.environ, **settings, "PYTHONPATH": f"{checkout}{os.pathsep}{self.directory}"}
         return dict(self._environment)
 
@@ -70,13 +73,13 @@ class MixedCluster(LocalCluster):
 class Upgrade:
     """The procedure of ``docs/howto/running.rst``, for one of the kinds of ``_ledger``."""
 
-    def __init__(self, harness: Harness, kind: str, former: Path, older: Path | None) -> None:
+    def __init__(self, harness: Harness, kind: str, former: Path) -> None:
         assert isinstance(harness.cluster, MixedCluster)
         self.harness, self.cluster, self.kind, self.former = harness, harness.cluster, kind, former
-        self.cluster.older = older
         self.level, self.former_level = (version_and_level(each)[1] for each in (CURRENT, former))
         self.is_class = kind in ("fields", "sqlite")
-        self.is_machine = kind in ("machine", "migration")
+        self.version = 2 if kind == "migration" else 1
+        """The version of the application that the current checkout runs. The former one runs version 1."""
         self.module = Path(self.cluster.directory, "ledger.py")
         self.clients: dict[Path, subprocess.Popen[bytes]] = {}
         """By the file with their output."""
@@ -85,13 +88,10 @@ class Upgrade:
         shutil.copy(_ledger.__file__, self.module)
         for path in Path(_ledger.__file__).parent.glob("_ledger_*.py"):
             shutil.copy(path, self.module.parent)
-        self.cluster.choose(self.cluster.older or self.former)
+        self.cluster.choose(self.former)
         await self.harness.start()
         self.start_client("former", self.former)
-        if self.cluster.older:
-            await self.upgrade_to_former(self.cluster.older)
-        if not self.is_machine:
-            self.start_client("current", CURRENT)
+        self.start_client("current", CURRENT)
         await self.roll_forth_and_back()
         for client in self.clients.values():
             client.kill()
@@ -116,14 +116,6 @@ class Upgrade:
     @property
     def addresses(self) -> list[str]:
         return [node.client_address for node in self.cluster.nodes.values()]
-
-    async def upgrade_to_former(self, older: Path) -> None:
-        """Check that the former version cannot be skipped, and that an attempt does no harm."""
-        await self.wait_for_clients()
-        await self.check_refusal(CURRENT, TOO_OLD)
-        await self.replace(older, 3)
-        await self.replace(self.former, 1, 2, 3)
-        await self.check_state("upgraded to the former version")
 
     async def upgrade_first_member(self) -> None:
         """Let the first new member of a class take over, while programs at both old members make bursts of calls."""
@@ -182,25 +174,23 @@ class Upgrade:
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, 2, 3)
         await self.check_state("upgraded", has_risen=True)
-        if self.is_machine:  # its clients are upgraded last
-            self.start_client("current", CURRENT)
-        if self.level > self.former_level:
-            await self.check_refusal(self.former, REFUSAL)
+        if self.level > self.former_level or self.version > 1:
+            await self.check_refusal()
         else:
             await self.replace(self.former, 3)
             await self.check_state("one member rolled back after the upgrade")
         await self.replace(CURRENT, 3)
         await self.check_state("upgraded again", leader=3, has_risen=True)
 
-    async def check_refusal(self, checkout: Path, reason: str) -> None:
-        """Check that node 3 does not start with a checkout."""
+    async def check_refusal(self) -> None:
+        """Check that node 3 does not start with the former checkout."""
         await self.harness.stop([3])
-        self.cluster.choose(checkout)
+        self.cluster.choose(self.former)
         self.harness.restart([3])
         code, line = await self.harness.wait_for_exit(3), self.cluster.nodes[3].last_log_line()
-        if code != ExitCode.OUTDATED or reason not in line:
-            raise Violation(f"{checkout} should refuse the cluster, but has ended with code {code}: {line}")
-        self.harness.report(f"{self.kind}: {checkout} refuses: {line}")
+        if code != ExitCode.OUTDATED or REFUSAL not in line:
+            raise Violation(f"the former version should refuse the cluster, but has ended with code {code}: {line}")
+        self.harness.report(f"{self.kind}: the former version refuses: {line}")
 
     async def replace(self, checkout: Path, *nodes: int, hold: bool = False) -> None:
         """Restart members with a checkout, one at a time."""
@@ -228,14 +218,17 @@ class Upgrade:
         await self.wait_for_clients()
         if leader not in (None, leading := await self.harness.leader()):
             raise Violation(f"{name}: node {leader} has not kept the lead")
+        expected = (self.level, self.version) if has_risen else (self.former_level, 1)
+        while has_risen and _levels_in(await self.harness.monitor.status(leading)) != expected:
+            await self.harness.sleep(0.1)
         index = (await self.harness.monitor.status(leading))["commit_index"]
         for node_id in self.cluster.nodes:
             while (status := await self.harness.monitor.status(node_id))["digest"]["agreed"] <= index:
                 if status["digest"]["alarms"]:
                     raise Violation(f"{name}: members differ: {status['digest']}")
                 await self.harness.sleep(0.1)
-            if status["cluster_toolkit_level"] != (self.level if has_risen else self.former_level):
-                raise Violation(f"{name}: node {node_id} works at the level {status['cluster_toolkit_level']}")
+            if _levels_in(status) != expected:
+                raise Violation(f"{name}: node {node_id} works at the levels {_levels_in(status)}")
         self.harness.report(f"{self.kind}, {name}: the members agree after entry {index}")
 
     async def wait_for_clients(self) -> None:
@@ -268,7 +261,7 @@ class Upgrade:
         self.harness.check_logs(besides=[3])
         for node in self.cluster.nodes.values():
             for line in Path(node.log_path).read_text("utf-8").splitlines():
-                is_expected = node.node_id == 3 and (REFUSAL in line or TOO_OLD in line)
+                is_expected = node.node_id == 3 and REFUSAL in line
                 if re.search("#(error|critical)]", line) and not is_expected:
                     raise Violation(f"{node.log_path}: {line}")
 
@@ -291,17 +284,15 @@ def main() -> int:
     """Run the scenario for one kind, or for two at a time, each in a process of its own."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("former", type=Path, help="a checkout of the former minor version")
-    parser.add_argument("--began-on", type=Path, help="a checkout of the version before that, to create the cluster")
     parser.add_argument("--kind", choices=_ledger.KINDS, help="by default all")
     options = parser.parse_args()
     if options.kind is None:  # a reactor runs only once
         command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--kind"]
         with ThreadPoolExecutor(2) as pool:
             return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in _ledger.KINDS)))))
-    older = options.began_on and options.began_on.resolve()
     return run_scenario(
         f"upgrade-{options.kind}",
-        lambda harness: Upgrade(harness, options.kind, options.former.resolve(), older).run(),
+        lambda harness: Upgrade(harness, options.kind, options.former.resolve()).run(),
         raft=RAFT,
         deadline=900,
         application=_ledger.KINDS[options.kind],
