@@ -83,6 +83,16 @@ class ApplyFunctionTests(StatesTestCase):
         self.assertEqual(outcome.invariant, "determinism")
         self.assertRegex(outcome.text, r"entry \d+, '(.)': state\['\1'\] is [\d.]+ at .+, but [\d.]+ at node \d")
 
+    def test_refusal_that_has_changed_the_state_is_detected(self) -> None:
+        def count_and_refuse(state: dict[str, int], key: str) -> None:
+            tally(state, key)
+            raise DomainError("no")
+
+        outcome = self.failure(function_application({}, count_and_refuse), commands=keys)
+        self.assertEqual(outcome.invariant, "refusals")
+        self.assertRegex(outcome.text, r"entry \d+, '(.)', has changed state\['\1'\] from missing to 1")
+        self.assertIn(f"{__file__}:{count_and_refuse.__code__.co_firstlineno + 2}.", outcome.text)
+
     @pytest.mark.slow
     def test_state_that_is_only_briefly_unsavable_is_detected(self) -> None:
         """

@@ -1,7 +1,9 @@
 """The public test kit: a cluster, a disk and a network in memory, and contract suites for the replaceable parts.
 
-- ``_cluster``, ``_calls``, ``_clients``, ``_sites``, ``_node_internals``: ``Cluster``, and the access to its nodes.
-- ``_replica_check``, ``_difference``, ``_in_place``, ``_enum_values``: its checks of an application.
+- ``_cluster``, ``_calls``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: ``Cluster``, and the
+  access to its nodes.
+- ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_difference``, ``_in_place``, ``_enum_values``: its checks
+  of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
 - ``_contracts``, ``crashes``: test suites for replaceable parts.
 - ``simulation``, ``simulate``, ``pytest_plugin``, ``linearizability``: the simulator, its entry points, and its
@@ -14,12 +16,14 @@ from ._contracts._network import NetworkContract
 from ._contracts._snapshot_store import StateMachineStoreContract
 from ._contracts._state_machine import StateMachineContract
 from ._memory_network import MemoryNetwork as MemoryNetwork
+from ._outside_calls import NondeterminismWarning
 from ._simfs import SimulatedFileSystem
 
 __all__ = [
     "Cluster",
     "LogStoreContract",
     "NetworkContract",
+    "NondeterminismWarning",
     "SimulatedFileSystem",
     "StateMachineContract",
     "StateMachineStoreContract",
