@@ -129,7 +129,7 @@ class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
         """The fragments of each page run in order, against mocks that check the signature of every call."""
-        for name in ("seats", "jobs"):  # fragments import them
+        for name in ("seats", "jobs", "stock"):  # fragments import them
             example(name)
         names: dict[str, Names] = defaultdict(lambda: Names(KNOWN))
         for page, line, code in fragments():
