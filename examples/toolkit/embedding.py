@@ -19,7 +19,7 @@ def pages(node):
 
     @app.route("/<item>", methods=["GET"])
     async def read(request, item):
-        return str(await node.read_state(lambda stock: stock.get(item, 0)))
+        return str(await node.read_state(lambda stock: stock.counts.get(item, 0)))
 
     return app.resource()
 

@@ -1,8 +1,13 @@
-"""The stock of a shop: a typed command, and the function with which every member applies it."""
+"""The stock of a shop: its state, a typed command, and the function with which every member applies it."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
+
+
+@dataclass
+class Stock:
+    counts: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -12,12 +17,12 @@ class Add:
 
 
 def apply(stock, command):
-    total = stock.get(command.item, 0) + command.count
+    total = stock.counts.get(command.item, 0) + command.count
     if total < 0:
         raise zc.DomainError("sold_out", f"there is not enough of {command.item}")
-    stock[command.item] = total
+    stock.counts[command.item] = total
     return total
 
 
 TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add)
-application = zc.Application(lambda: zc.FunctionStateMachine({}, apply), name="stock", types=TYPES)
+application = zc.Application(lambda: zc.FunctionStateMachine(Stock(), apply), name="stock", types=TYPES)

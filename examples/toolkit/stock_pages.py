@@ -15,7 +15,7 @@ def pages(node):
 
     @app.route("/<item>")
     async def read(request, item):
-        return str(await node.read_state(lambda stock: stock.get(item, 0)))
+        return str(await node.read_state(lambda stock: stock.counts.get(item, 0)))
 
     @app.handle_errors(zc.ConsensusError)
     def refuse(request, failure):

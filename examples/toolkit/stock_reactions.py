@@ -17,7 +17,7 @@ async def subscribe(node):
 
 async def restock(node, leadership):
     while True:
-        await node.wait_until(lambda stock: stock.get("apple", 0) < 5)
+        await node.wait_until(lambda stock: stock.counts.get("apple", 0) < 5)
         await leadership.propose(Add("apple", 20))
 
 

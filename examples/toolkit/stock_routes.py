@@ -14,8 +14,8 @@ BYTES_PER_ITEM = 100
 
 
 def check_quota(stock, command, quota_bytes):
-    size = len(stock) * BYTES_PER_ITEM
-    if command.item not in stock and size >= quota_bytes:
+    size = len(stock.counts) * BYTES_PER_ITEM
+    if command.item not in stock.counts and size >= quota_bytes:
         raise QuotaExceeded(size, quota_bytes)
 
 
@@ -29,8 +29,10 @@ def setup(host):
 
     host.add_route("PUT", "/v1/stock", Policy(Right.WRITE, body=50), add)
     host.add_route("GET", "/v1/apples", Policy(Right.READ), count_apples)
-    host.add_status_field("items", lambda stock, principal: len(stock))
-    host.add_metrics(lambda stock: [GaugeMetricFamily("stock_items", "The number of different items.", len(stock))])
+    host.add_status_field("items", lambda stock, principal: len(stock.counts))
+    host.add_metrics(
+        lambda stock: [GaugeMetricFamily("stock_items", "The number of different items.", len(stock.counts))]
+    )
 
 
 shop = application.replace(check_command=check_quota, setup=setup)

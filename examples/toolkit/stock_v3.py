@@ -31,7 +31,7 @@ class Count(zc.Query[int]):
 
 
 def migrate(old, context):
-    return Stock({name: Item(count) for name, count in old.items()})
+    return Stock({name: Item(count) for name, count in old.counts.items()})
 
 
 def apply(stock, command):

@@ -20,7 +20,7 @@ class StockTests(SynchronousTestCase):
     def test_coroutine_can_use_a_node_and_a_client(self):
         async def restock(node, client):
             await client.propose(Add("apple", 3))
-            return await node.read_state(lambda stock: stock["apple"])
+            return await node.read_state(lambda stock: stock.counts["apple"])
 
         self.assertEqual(self.cluster.wait(restock(self.cluster.node(2), self.cluster.twisted_client())), 3)
 

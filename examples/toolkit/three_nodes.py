@@ -1,6 +1,6 @@
 """Three nodes in one process, which call each other over HTTP."""
 
-from stock import TYPES, Add, apply
+from stock import TYPES, Add, Stock, apply
 from twisted.internet.task import react
 from twisted.web.resource import Resource
 from twisted.web.server import Site
@@ -14,7 +14,7 @@ async def start_node(reactor, n):
         peer_address=f"127.0.0.1:{7000 + n}",
         types=TYPES,
         log_store=zc.FileLogStore(f"data{n}", n, reactor=reactor),
-        state_machine=zc.FileStateMachine(f"data{n}", {}, apply, reactor=reactor),
+        state_machine=zc.FileStateMachine(f"data{n}", Stock(), apply, reactor=reactor),
         network=zc.HttpNetwork(reactor, token_file="peers.token"),
         clock=reactor,
     )
@@ -34,7 +34,7 @@ async def main(reactor):
     await first.propose(Add("apple", 3))
     await first.shutdown()
     await second.propose(Add("apple", -1))
-    print(await third.read_state(lambda stock: stock["apple"]), "apples")
+    print(await third.read_state(lambda stock: stock.counts["apple"]), "apples")
     await second.shutdown()
     await third.shutdown()
 

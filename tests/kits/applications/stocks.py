@@ -13,11 +13,11 @@ SECOND = example("stock_v2")
 THIRD = example("stock_v3")
 
 
-def migrate_only_apples(old: dict[str, int], _context: object) -> Any:
-    return THIRD.Stock({name: THIRD.Item(count, {"apple": 0}[name]) for name, count in old.items()})
+def migrate_only_apples(old: Any, _context: object) -> Any:
+    return THIRD.Stock({name: THIRD.Item(count, {"apple": 0}[name]) for name, count in old.counts.items()})
 
 
-def apply_slowly(stock: dict[str, int], command: Any) -> Any:
+def apply_slowly(stock: Any, command: Any) -> Any:
     """Take some time while the node's directory has a file with the name ``slow``."""
     if os.path.exists("slow"):
         time.sleep(0.2)
@@ -27,4 +27,4 @@ def apply_slowly(stock: dict[str, int], command: Any) -> Any:
 second = SECOND.application
 third = THIRD.application
 bad = third.replace(migrate=migrate_only_apples)
-slow = third.replace(previous=second.replace(state=lambda: FunctionStateMachine({}, apply_slowly)))
+slow = third.replace(previous=second.replace(state=lambda: FunctionStateMachine(SECOND.Stock(), apply_slowly)))
