@@ -331,8 +331,9 @@ class SlowSingleVoterTests(SynchronousTestCase):
         write = log.write
 
         def write_slowly(change: LogWrite) -> Deferred[None]:
+            self.successResultOf(write(change))
             held.append(Deferred())
-            return write(change).addCallback(lambda _: held[-1])
+            return held[-1]
 
         self.patch(log, "write", write_slowly)
         node = cluster.make(1, log)
