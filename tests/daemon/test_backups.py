@@ -91,6 +91,21 @@ class ScheduledBackupTests(NodeTestCase):
         self.assertEqual((taken[0], len(taken)), (1, len(self.names())))
 
     @pytest.mark.slow
+    def test_member_whose_state_differs_leaves_the_backups_to_the_others(self) -> None:
+        log_lines(self)
+        self.cluster.nodes[1].machine.state["only here"] = 1
+        self.cluster.result(self.leader.propose(["set", "a", 1]))
+        self.cluster.until(lambda: self.cluster.nodes[1].metrics().stands_aside)
+
+        for node in self.cluster.nodes.values():
+            self.schedule(node)
+        self.cluster.run(50.0, step=0.05)
+        self.assertTrue(self.names())
+        for name in self.names():
+            with open(os.path.join(self.directory, name), "rb") as file:
+                self.assertNotIn(b"only here", file.read())
+
+    @pytest.mark.slow
     def test_failed_backup_is_reported_and_deletes_no_old_backup(self) -> None:
         backups = self.schedule(self.leader)
         self.cluster.run(1.0)

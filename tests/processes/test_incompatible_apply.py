@@ -141,32 +141,6 @@ class DeployTests(ProcessesTestCase):
         self.assertEqual(await self.status_after_waiting(), 0)
         await self.assert_ann_has_the_seat()
 
-    async def test_leader_that_differs_hands_over_so_that_callers_of_the_others_get_right_results(self) -> None:
-        await self.start_cluster(3)
-        await self.stop_nodes(signal.SIGTERM, 3)
-        self.start("careless", 3)
-        await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        await self.cluster.connect(ClusterClient).transfer_leadership(1)
-        await self.request("POST", "A1/Cy")
-
-        async def knows_that_it_differs() -> bool:
-            digest = (await self.cluster.status(3))["digest"]
-            return bool(digest["differed"] > digest["agreed"])
-
-        await self.wait_until(knows_that_it_differs)
-
-        # An election would be left to chance, so node 3 is given the leadership.
-        await self.cluster.connect(ClusterClient).transfer_leadership(3)
-
-        async def has_handed_over() -> bool:
-            log = Path(self.cluster.nodes[3].log_path).read_text()
-            return "and hands over to node" in log and await self.cluster.leader(timeout=WAIT_TIMEOUT) != 3
-
-        await self.wait_until(has_handed_over)
-        self.assertEqual([await self.request("POST", "A1/Di", node_id) for node_id in (1, 2)], ["Ann", "Ann"])
-        code, _, _ = await self.cluster.request(3, "GET", "/ready")
-        self.assertEqual(code, 503)
-
     async def test_incompatible_release_is_refused_on_single_node_and_on_restored_backup(self) -> None:
         await self.start_cluster(1)
         await self.stop_nodes(signal.SIGKILL, 1)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, elected_cluster, numbers, voters
-from zlayer_consensus.raft import CANNOT_LEAD, Role, SteppedDown
+from zlayer_consensus.raft import Role, SteppedDown
 
 
 class PreferenceTests(TestCase):
@@ -107,35 +107,3 @@ class StandingAsideTests(TestCase):
         self.cluster[2].input("stand_aside", False)
         self.cluster.advance(3 * UNTIL_CONSIDERED_DOWN)
         self.assertEqual(self.cluster.leader().id, 2)
-
-
-class EqualSuccessorsTests(TestCase):
-    def test_learners_and_voters_that_differ_are_full_or_are_down_are_left_out(self) -> None:
-        cluster, leader = elected_cluster(5, 6)
-        self.assertEqual(leader.core.equal_successors(), [2, 3, 4, 5])
-
-        leader.core.states_differ(frozenset({2}))
-        cluster[3].input("space", True)
-        cluster[4].crash()
-        cluster.advance(UNTIL_CONSIDERED_DOWN)
-        self.assertEqual(leader.core.equal_successors(), [5])
-
-    def test_voter_that_lacks_too_many_entries_is_left_out(self) -> None:
-        cluster, leader = elected_cluster(3, _replication_lag_threshold=4)
-        cluster[2].hold_disk = True
-        leader.write(*numbers(4), seconds=0.1)
-        self.assertEqual(leader.core.equal_successors(), [3, 2])
-        leader.write(b"one more", seconds=0.1)
-        self.assertEqual(leader.core.equal_successors(), [3])
-
-    def test_voters_with_another_rank_or_an_unknown_one_are_left_out(self) -> None:
-        _, leader = elected_cluster(5)
-        leader.core.rank_voters({1: 2, 2: 1, 3: 3, 5: 2})
-        self.assertEqual(leader.core.equal_successors(), [5])
-        leader.core.rank_voters({1: CANNOT_LEAD, 2: CANNOT_LEAD})
-        self.assertEqual(leader.core.equal_successors(), [])
-
-    def test_there_are_none_at_a_follower_or_during_a_transfer(self) -> None:
-        cluster, leader = elected_cluster(3)
-        leader.input("transfer", "t", 2)
-        self.assertEqual((leader.core.equal_successors(), cluster[3].core.equal_successors()), ([], []))

@@ -68,10 +68,9 @@ class DifferingStateTests(ClusterApiTestCase):
 
         self.assertEqual(self.failing(), {self.follower})
         response = self.request(self.follower, "GET", "/ready")
-        entry = self.request(self.follower, "GET", "/v1/status").json["digest"]["index"]
         self.assertEqual((response.status, response.json["code"]), (503, "not_ready"))
         self.assertEqual(
-            response.json["message"], f"its state differs from that of a majority of the voters after entry {entry}"
+            response.json["message"], "it stands aside, because its state differs from that of a majority of the voters"
         )
 
     def test_leader_that_differs_from_a_majority_fails_the_probe(self) -> None:
@@ -97,7 +96,7 @@ class DifferingStateTests(ClusterApiTestCase):
         self.cluster.isolate(self.cluster.nodes[self.other])
 
         self.cluster.result(node.propose(1))
-        self.assertTrue(self.cluster.result(node.wait.ready(timeout=0)).ready)
+        self.assertFalse(node.metrics().ready)
         self.assertEqual(self.request(self.follower, "GET", "/health").status, 200)
         self.assertIn(self.follower, self.failing())
 

@@ -16,17 +16,17 @@ _CHUNK_BYTES: Final = 256 << 10
 class BackupReader:
     """A backup to read in chunks, from :meth:`ServerInterface.open_backup`. The node keeps it until it is closed.
 
-    :param check_running: raises ``NodeStopped`` once the node has stopped.
+    :param check_node: raises an error once the node has stopped, or may no longer give out this backup.
     """
 
-    def __init__(self, header: BackupHeader, reader: ISnapshotReader, check_running: Callable[[], None]) -> None:
+    def __init__(self, header: BackupHeader, reader: ISnapshotReader, check_node: Callable[[], None]) -> None:
         head = encode_backup_head(header)
         self.index: int = reader.manifest.point.last.index
         """The log index of the state."""
         self.size: int = len(head) + reader.manifest.size + BACKUP_DIGEST_BYTES
         """The size of the file in bytes."""
         self._reader = reader
-        self._check_running = check_running
+        self._check_node = check_node
         self._head = head
         self._digest = sha256(head)
         self._ranges = deque((part, 0, size) for part, (size, _) in enumerate(header.parts) if size)
@@ -35,7 +35,7 @@ class BackupReader:
 
     async def read(self) -> bytes:
         """Return the next chunk of the file, which is empty at the end. Calls must not overlap, or follow an error."""
-        self._check_running()
+        self._check_node()
         if self._head:
             data = self._head
             self._head = b""

@@ -11,6 +11,7 @@ from twisted.python.failure import Failure
 
 from ...._access.rights import Principal
 from ...._http import to_json
+from ....errors import StandsAside
 from ....node import BACKGROUND_FAILED, ConsensusNode, DetectedProblem, describe
 from ....status import Problem, Status
 
@@ -80,7 +81,7 @@ class Reports:
         yield from self._failures.values()
 
     def _call(self, task: str, status: Status, function: Callable[[Any], Iterable[_T]]) -> list[_T]:
-        """Return what a function yields for the state; nothing if it fails, or if the node has no state now."""
+        """Return what a function yields for the state; nothing if it fails, or if the node shows no state now."""
         if not status.incarnation or status.replacing or status.stopped:
             return []
         # Until a class has recovered, its indexes may be incomplete, and a lookup would block the event loop.
@@ -97,6 +98,8 @@ class Reports:
 
         try:
             self._node.serving.read_now(read)
+        except StandsAside:
+            return []
         except Exception as error:  # an operator needs the rest of the status most when something is wrong
             self._failures[task] = DetectedProblem(
                 BACKGROUND_FAILED, f"fails at {task}: {describe(error)}", task, failure=Failure()
