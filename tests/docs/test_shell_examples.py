@@ -32,6 +32,8 @@ SKIPPED = re.compile(
 )
 """Commands that need other machines or take minutes. ``make compat`` runs those for etcd's programs."""
 FAILED = "(failed)"
+RELEASE = VERSION.partition(".dev")[0]
+"""The version as the pages show it, also while it is being developed."""
 
 CLUSTER = f"""{INIT}
 zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token operator >/dev/null
@@ -118,7 +120,8 @@ class DocumentedCommandTests(SynchronousTestCase):
         typed = [example for page in pages for example in examples(page)]
         asked = re.compile(r"(\[y/N\]|confirm): (.+)")
         answers = [f"{answer}\n" for _, shown in typed for _, answer in asked.findall(shown)]
-        printed = machines.type(script(before, typed, meanwhile or {}), "".join(answers)).split("\0")
+        output_of_all = machines.type(script(before, typed, meanwhile or {}), "".join(answers))
+        printed = output_of_all.replace(VERSION, RELEASE).split("\0")
         problems = []
         for (command, shown), output in zip([(before, ""), *typed], printed, strict=False):
             expected = ".*".join(map(re.escape, normalize(asked.sub(r"\1: ", shown)).split("…")))
@@ -180,7 +183,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             before=f"""{CLUSTER}
                 zconsensus put greeting hello --config cluster/node-1/node.toml
                 echo logo >logo.png
-                touch constraints.txt zlayer_consensus-{VERSION.partition(".dev")[0]}-py3-none-any.whl
+                touch constraints.txt zlayer_consensus-{RELEASE}-py3-none-any.whl
             """,
             meanwhile={
                 "zconsensus get greeting --config new": "start_nodes new",
