@@ -323,6 +323,14 @@ class FrozenInstanceTests(SynchronousTestCase):
     def test_timer_that_changes_a_frozen_instance_by_force_fails_the_test(self) -> None:
         self.assertIn("a timer has changed a frozen instance by force", self.failure(0))
 
+    def test_forced_change_is_found_if_another_node_has_led_before(self) -> None:
+        application = self.application(lambda state: object.__setattr__(state["a"], "cents", 1))
+        with Cluster(application) as cluster:
+            cluster.propose("a")
+            cluster.transfer_leadership(cluster.wait_for_leader() % 3 + 1)
+            error = self.assertRaises(AssertionError, cluster.propose, 7)
+        self.assertIn("has changed a frozen instance by force", str(error))
+
     def test_constructor_may_set_attributes(self) -> None:
         with Cluster(self.application(lambda state: state.update(a=Account(state["a"].euros + 1)))) as cluster:  # type: ignore[arg-type]
             for command in ("a", 1, 1):

@@ -25,11 +25,12 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
 import pytest
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from twisted.python import log as legacy_log
 
@@ -180,7 +181,7 @@ class TestReaders:
     def test_subscriber_that_empties_a_result_fails_although_all_members_agree(self) -> None:
         def pack(change: Any) -> None:
             if isinstance(change, zc.CommandApplied) and isinstance(change.command, Ship):
-                change.result.clear()
+                cast("list[str]", change.result).clear()
 
         text = failure_of(shop_with(main=lambda node: node.on_state_change(pack)))
         self.check_blames_no_command(text, "state.orders[1].items[0] from 'apple' to missing")
@@ -191,16 +192,36 @@ class TestReaders:
 
         self.check_blames_no_command(failure_of(shop_with(check_command=check)), "state.last from 0 to")
 
+    def send_snapshot(self, cluster: Cluster) -> int:
+        """Let a follower miss a command, so that it is sent a snapshot; return its id."""
+        follower = cluster.wait_for_leader() % 3 + 1
+        cluster.propose(Restock("apple", 1))
+        cluster.partition([follower])
+        cluster.propose(Restock("apple", 1))
+        cluster.snapshot()
+        cluster.wait(cluster.node().trigger("purge"))
+        cluster.heal()
+        return follower
+
     def test_snapshot_that_replaces_the_state_is_no_change(self) -> None:
         with Cluster(shop_with()) as cluster:
-            follower = cluster.wait_for_leader() % 3 + 1
-            cluster.propose(Restock("apple", 1))
-            cluster.partition([follower])
-            cluster.propose(Restock("apple", 1))
-            cluster.snapshot()
-            cluster.wait(cluster.node().trigger("purge"))
-            cluster.heal()
+            follower = self.send_snapshot(cluster)
             assert cluster.at(follower).propose(Restock("apple", 1)) == 3
+
+    def test_snapshot_is_no_change_while_it_is_still_being_installed(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        restore = zc.FunctionStateMachine.restore
+        restored = []
+
+        async def restore_and_hang(machine: Any, chunks: Any) -> None:
+            await restore(machine, chunks)
+            restored.append(machine)
+            await Deferred[None]()
+
+        monkeypatch.setattr(zc.FunctionStateMachine, "restore", restore_and_hang)
+        with Cluster(shop_with()) as cluster:
+            follower = self.send_snapshot(cluster)
+            cluster.advance_until(lambda: restored)
+            cluster.crash(follower)
 
 
 class TestSnapshots:
@@ -271,7 +292,7 @@ class TestOutsideCalls:
             state.clear()
             time.time()
 
-        application = function_application(
+        application: zc.Application = function_application(
             {}, lambda state, due: state.update(due=due), next_timer=lambda state: state.get("due"), on_timer=ring
         )
         with pytest.warns(NondeterminismWarning, match="a timer has read the clock"), Cluster(application) as cluster:
