@@ -10,6 +10,7 @@ from typing import Any, Final
 
 _MAX_SHOWN_BYTES: Final = 1 << 20
 """Measuring a value of this size takes up to 20 ms."""
+_SHORT: Final = 200
 _SCALARS: Final = frozenset((type(None), bool, int, float, str, bytes))
 _COLLECTIONS: Final[tuple[type, ...]] = (list, tuple, set, frozenset, deque, type({}.values()), type({}.items()))
 
@@ -58,3 +59,11 @@ def can_be_shown(value: object) -> bool:
 def bounded_str(value: object) -> str:
     """Return ``str(value)``, unless that could fill the memory."""
     return str(value) if can_be_shown(value) else f"(a {type(value).__name__} that is too large to be shown)"
+
+
+def short_str(value: object) -> str:
+    """Return the start of ``str(value)``, or the name of its type if that raises an exception."""
+    try:
+        return bounded_str(value)[:_SHORT]
+    except Exception:  # also an integer with too many digits
+        return type(value).__name__

@@ -1,4 +1,4 @@
-"""A subclass of ``DomainError`` arrives as itself if it is declared, and otherwise as a plain error with a note."""
+"""A subclass of ``DomainError`` arrives as itself if it is declared, and otherwise as a plain error, with a warning."""
 
 from __future__ import annotations
 
@@ -6,24 +6,32 @@ import asyncio
 import copy
 import math
 import pickle
-import traceback
+import tracemalloc
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import InitVar, dataclass, field, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
+from datetime import date
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Address
-from typing import Any, Self
+from types import new_class
+from typing import Any, NamedTuple, Self
+from unittest.mock import ANY
 
 import attrs
 import pytest
+from treq.testing import StubTreq
+from twisted.internet.defer import Deferred
+from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
 from tests.kits.real_nodes.served_node import served
+from tests.kits.refusal_warnings import refusal_warnings
 from tests.replicated.test_clients import post
 from zlayer_consensus import aio, blocking
+from zlayer_consensus._encoding.calls import MAX_RESPONSE_BYTES
 from zlayer_consensus._encoding.cbor import FEW_ITEMS
 from zlayer_consensus._encoding.refusals import REFUSAL, parts_of
 from zlayer_consensus.errors import CommandRefused
@@ -74,6 +82,28 @@ class TooMany(zc.DomainError):
     _most: int = attrs.field(converter=from_dozens)
 
 
+@dataclass
+class Late(zc.DomainError):
+    days: int
+    message: str = "it is late"
+
+
+@dataclass
+class Explained(zc.DomainError):
+    item: str
+
+    def __post_init__(self) -> None:
+        super().__init__(f"there is no {self.item}")
+
+
+@dataclass
+class Booked(zc.DomainError):
+    until: date
+    seats: frozenset[int]
+    prices: dict[Size, Decimal]
+    offer: Offer | None
+
+
 class OwnConstructor(zc.DomainError):
     def __init__(self, item: str) -> None:
         super().__init__(f"no {item} is left")
@@ -85,17 +115,45 @@ class Orders:
         """It has the name of a declared class."""
 
 
+def changed(error: zc.DomainError, **attributes: object) -> zc.DomainError:
+    vars(error).update(attributes)
+    return error
+
+
+OFFERS = (Offer(Size.LARGE, Decimal("1.10")),)
 ERRORS: dict[str, Callable[[], zc.DomainError]] = {
     "message": lambda: Closed("we open at nine"),
     "dataclass": lambda: SoldOut("pear"),
-    "inherited": lambda: Replaced("pear", offers=(Offer(Size.LARGE, Decimal("1.10")),)),
+    "inherited": lambda: Replaced("pear", offers=OFFERS),
     "attrs": lambda: TooMany(2),
+    "message field": lambda: Late(2, "two days late"),
+    "post_init": lambda: Explained("pear"),
+    "containers": lambda: Booked(date(2027, 1, 4), frozenset({7}), {Size.LARGE: Decimal(2)}, None),
+    "namesake": lambda: Orders.Closed("all orders are closed"),
+    "wrong type": lambda: changed(SoldOut("pear"), item=7),
+    "nested wrong type": lambda: Replaced("pear", offers=(Offer(Size.LARGE, 1.1),)),  # type: ignore[arg-type]
+    "attribute": lambda: changed(SoldOut("pear"), shelf=3),
+    "attribute without fields": lambda: changed(Closed("we open at nine"), until=9),
+    "two texts": lambda: Closed("closed", "we open at nine"),
+    "assigned reason": lambda: changed(Closed("we open at nine"), reason="closed"),
     "derived": lambda: ClosedToday("it is Sunday"),
     "constructor": lambda: OwnConstructor("pear"),
     "plain": lambda: zc.DomainError("sold_out", "none is left", {"left": 0}),
     "telephone": lambda: zc.DomainError("call_failed", "nobody answers"),
 }
-DECLARED = ["message", "dataclass", "inherited", "attrs"]
+DECLARED = ["message", "dataclass", "inherited", "attrs", "message field", "post_init", "containers"]
+FAULTY = {
+    "derived": "not declared; give declare_raft_types refusals=Closed | SoldOut | Replaced |",
+    "constructor": "| Booked | OwnConstructor",
+    "namesake": "another class with its name is declared",
+    "wrong type": "SoldOut.item: expected str, got int",
+    "nested wrong type": "Replaced.offers[0].price: expected Decimal, got float",
+    "attribute": "its attribute shelf is no field",
+    "attribute without fields": "its attribute until is no field",
+    "two texts": "it was given a reason and a message",
+    "assigned reason": "its attribute reason is not sent",
+}
+"""A part of the warning for each refusal that does not arrive as it was raised."""
 
 
 @dataclass(frozen=True)
@@ -124,7 +182,7 @@ def shop(refusals: Any) -> zc.Application[Any, Any, Any]:
     return zc.Application(lambda: zc.FunctionStateMachine({"fig": 3}, apply), name="shop", types=types, query=apply)
 
 
-SHOP = shop(Closed | SoldOut | Replaced | TooMany)
+SHOP = shop(Closed | SoldOut | Replaced | TooMany | Late | Explained | Booked)
 
 
 @dataclass
@@ -141,7 +199,7 @@ class Catalogue(zc.Replicated, refusals=SoldOut | Replaced):
 
 
 @dataclass(slots=True)
-class Store(Counter, Catalogue, refusals=TooMany):
+class Store(Counter, Catalogue, refusals=TooMany | Late | Explained | Booked):
     """It has refusals from two bases and of its own, and its decorator makes the class a second time."""
 
 
@@ -172,7 +230,8 @@ def refusals_on_every_route(cluster: Cluster[Any, Any, Any], command: Any, query
 def assert_is_like(error: zc.DomainError, original: zc.DomainError) -> None:
     assert type(error) is type(original)
     assert repr(error) == repr(original)
-    assert [error.reason, error.message, error.details] == parts_of(original)
+    assert (error.reason, error.message, error.details) == (original.reason, original.message, original.details)
+    assert str(error) == original.message
     assert getattr(error, "hint", None) == getattr(original, "hint", None)
 
 
@@ -180,6 +239,7 @@ def notes_of(error: BaseException) -> list[str]:
     return getattr(error, "__notes__", [])
 
 
+@pytest.mark.slow
 @both_levels
 def test_declared_refusal_has_its_class_and_attributes_on_every_route(application: Any, buy: Any, ask: Any) -> None:
     with Cluster(application) as cluster:
@@ -188,15 +248,165 @@ def test_declared_refusal_has_its_class_and_attributes_on_every_route(applicatio
                 assert_is_like(error, ERRORS[how]())
 
 
-@both_levels
-def test_undeclared_refusal_is_plain_and_shows_the_line_to_add(application: Any, buy: Any, ask: Any) -> None:
-    with Cluster(application) as cluster:
-        for how in ("derived", "constructor"):
-            original = ERRORS[how]()
-            line = f"refusals=Closed | SoldOut | Replaced | TooMany | {original.reason}"
-            for error in refusals_on_every_route(cluster, buy(how), ask(how)):
-                assert (type(error), error.reason, str(error)) == (zc.DomainError, original.reason, str(original))
-                assert "".join(traceback.format_exception_only(error)).count(line) == 1
+@pytest.mark.parametrize("how", DECLARED)
+def test_declared_refusal_arrives_through_a_follower(how: str) -> None:
+    with Cluster(SHOP) as cluster:
+        follower = cluster.at(cluster.wait_for_leader() % 3 + 1)
+        assert_is_like(refusal_of(lambda: follower.propose(Buy(how))), ERRORS[how]())
+
+
+@pytest.mark.parametrize(
+    ("how", "reason", "message", "details"),
+    [
+        ("message", "Closed", "we open at nine", {}),
+        ("dataclass", "SoldOut", "pear is sold out", {"item": "pear"}),
+        ("inherited", "Replaced", "pear is sold out", {"item": "pear", "offers": OFFERS}),
+        ("attrs", "TooMany", "TooMany: _most=24", {"_most": 24}),
+        ("message field", "Late", "two days late", {"days": 2}),
+        ("post_init", "Explained", "there is no pear", {"item": "pear"}),
+        ("two texts", "Closed", "closed: we open at nine", {}),
+        ("constructor", "OwnConstructor", "no pear is left", {}),
+    ],
+)
+def test_refusal_has_its_reason_message_and_details_where_it_is_made(
+    how: str, reason: str, message: str, details: dict[str, Any]
+) -> None:
+    error = ERRORS[how]()
+    assert error.attributes() == {"reason": reason, "message": message, "details": details}
+    assert not hasattr(error, "misspelled")
+
+
+def test_text_of_a_refusal_that_apply_may_store_is_that_of_any_exception() -> None:
+    assert str(with_field(str)("pear")) == "pear"
+    assert str(TooMany(2)) == "24"
+
+
+def test_refusal_without_arguments_has_its_message_as_its_text() -> None:
+    assert str(Late(days=2)) == "it is late"
+    assert str(with_field(str)(value="pear")) == "Odd: value=pear"
+
+
+def test_one_word_that_a_constructor_passes_to_its_base_is_the_message() -> None:
+    class Gone(zc.DomainError):
+        def __init__(self) -> None:
+            super().__init__("sold_out")
+
+    assert (Gone().reason, Gone().message) == ("Gone", "sold_out")
+
+
+def test_apply_can_read_the_reason_of_a_refusal_that_it_catches() -> None:
+    def note_reason(reasons: list[str], how: str) -> list[str]:
+        try:
+            raise ERRORS[how]()
+        except zc.DomainError as error:
+            reasons.append(error.reason)
+        return reasons
+
+    with Cluster(zc.Application(lambda: zc.FunctionStateMachine([], note_reason))) as cluster:
+        assert cluster.propose("dataclass") == ["SoldOut"]
+
+
+@pytest.mark.parametrize("how", FAULTY)
+def test_faulty_refusal_fails_the_cluster_once_and_each_node_logs_it_once(how: str) -> None:
+    with refusal_warnings() as warnings, Cluster(SHOP) as cluster:
+        with pytest.raises(AssertionError) as failed:
+            cluster.propose(Buy(how))
+        refusal_of(lambda: cluster.propose(Buy(how)))
+        refusal_of(lambda: cluster.query(Ask(how)))
+        cluster.advance(1)
+        assert cluster.propose(BuyEach(["fig"])) == [3]
+
+    assert FAULTY[how] in str(failed.value)
+    assert sorted(node_id for node_id, _ in warnings) == [1, 2, 3]
+    assert all(FAULTY[how] in text for _, text in warnings)
+
+
+@pytest.mark.parametrize("how", ["derived", "wrong type", "two texts"])
+def test_faulty_refusal_of_a_query_is_logged_by_the_node_that_answers(how: str) -> None:
+    with refusal_warnings() as warnings, Cluster(SHOP) as cluster:
+        follower = cluster.wait_for_leader() % 3 + 1
+        with pytest.raises(AssertionError) as failed:
+            cluster.at(follower).query(Ask(how), stale=True)
+    assert FAULTY[how] in str(failed.value)
+    assert [node_id for node_id, _ in warnings] == [follower]
+
+
+@pytest.mark.parametrize(
+    ("how", "reason", "details"),
+    [
+        ("derived", "ClosedToday", {}),
+        ("wrong type", "SoldOut", {"item": 7, "not sent": FAULTY["wrong type"]}),
+        ("attribute", "SoldOut", {"item": "pear", "not sent": ANY}),
+        ("attribute without fields", "Closed", {"not sent": ANY}),
+    ],
+)
+def test_refusal_that_cannot_arrive_as_its_class_is_plain_on_every_route(how: str, reason: str, details: Any) -> None:
+    with Cluster(SHOP) as cluster:
+        with pytest.raises(AssertionError):
+            cluster.propose(Buy(how))
+        for error in refusals_on_every_route(cluster, Buy(how), Ask(how)):
+            assert type(error) is zc.DomainError
+            assert (error.reason, error.message, error.details) == (reason, ERRORS[how]().message, details)
+
+
+def test_subclass_with_two_texts_keeps_its_class_and_both_texts_on_every_route() -> None:
+    with Cluster(SHOP) as cluster:
+        with pytest.raises(AssertionError):
+            cluster.propose(Buy("two texts"))
+        for error in refusals_on_every_route(cluster, Buy("two texts"), Ask("two texts")):
+            assert (type(error), error.reason, error.message) == (Closed, "Closed", "closed: we open at nine")
+
+
+def test_subclass_can_be_made_again_from_the_attributes_of_an_instance() -> None:
+    again = Closed(**Closed("we open at nine").attributes())
+    assert again.message == "we open at nine"
+    assert SHOP.types.problem_of_refusal(again) == ""
+
+
+def test_note_on_a_refusal_is_no_fault() -> None:
+    error = SoldOut("pear")
+    error.add_note("while selling")
+    assert SHOP.types.problem_of_refusal(error) == ""
+
+
+@pytest.mark.parametrize("parameter", ["check_command", "check_client"])
+def test_refusal_of_a_check_needs_no_declaration_but_cannot_have_two_texts(parameter: str) -> None:
+    def check(_: object, command: Buy, *_quota: int) -> None:
+        raise ERRORS[command.how]()
+
+    checks: Any = {parameter: check}
+    with Cluster(SHOP.replace(**checks)) as cluster:
+        client = cluster.client()
+        error = refusal_of(lambda: client.propose(Buy("derived")))
+        assert (type(error), error.reason) == (CommandRefused, "ClosedToday")
+        with pytest.raises(AssertionError, match=FAULTY["two texts"]):
+            client.propose(Buy("two texts"))
+
+
+def test_refusal_of_a_page_has_its_fields_encoded_and_cannot_have_two_texts() -> None:
+    class Page(Resource):
+        isLeaf = True
+
+        def render_GET(self, request: Any) -> bytes:
+            raise ERRORS[request.args[b"how"][0].decode()]()
+
+    with Cluster(SHOP) as cluster:
+        treq: Any = StubTreq(cluster.resource(lambda _: Page()))
+        response = cluster.wait(treq.get("http://shop/", params={"how": "inherited"}))
+        body = cluster.wait(response.json())
+        assert body["code"] == "Replaced"
+        assert body["attributes"] == {"item": "pear", "offers": [{"size": "large", "price": "1.10"}]}
+        with pytest.raises(AssertionError, match=FAULTY["two texts"]):
+            cluster.wait(treq.get("http://shop/", params={"how": "two texts"}))
+
+
+def test_events_of_a_node_do_not_show_the_problem_which_may_quote_a_value() -> None:
+    with Cluster(SHOP, 1) as cluster:
+        with pytest.raises(AssertionError):
+            cluster.propose(Buy("wrong type"))
+        _, events = cluster.wait(cluster.node(1).serving.ask_status(1))
+    [text] = [each.text for each in events if "SoldOut" in each.text]
+    assert text.endswith("see the node's log")
 
 
 @both_levels
@@ -214,8 +424,9 @@ def test_refusal_with_the_reason_call_failed_is_not_taken_for_a_bug(application:
             assert_is_like(error, ERRORS["telephone"]())
 
 
+@pytest.mark.slow
 @both_levels
-def test_blocking_and_asyncio_clients_get_the_class_or_the_note(application: Any, buy: Any, ask: Any) -> None:
+def test_blocking_and_asyncio_clients_get_a_declared_class(application: Any, buy: Any, ask: Any) -> None:
     async def with_asyncio(address: str, how: str) -> list[Any]:
         async with aio.ApplicationClient(application, [address], timeout=60) as client:
             return [*await asyncio.gather(client.propose(buy(how)), client.query(ask(how)), return_exceptions=True)]
@@ -229,10 +440,10 @@ def test_blocking_and_asyncio_clients_get_the_class_or_the_note(application: Any
         for error in at_both(address, "inherited"):
             assert_is_like(error, ERRORS["inherited"]())
         for error in at_both(address, "derived"):
-            assert type(error) is zc.DomainError
-            assert "ClosedToday is not declared" in notes_of(error)[0]
+            assert (type(error), error.reason) == (zc.DomainError, "ClosedToday")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusals", [SoldOut, None])
 def test_refusal_is_the_same_in_json_whether_or_not_it_is_declared(refusals: Any) -> None:
     with served(shop(refusals)) as address:
@@ -242,6 +453,12 @@ def test_refusal_is_the_same_in_json_whether_or_not_it_is_declared(refusals: Any
             status, error = post(address, f"calls/{name}", {"how": "dataclass"})
             assert (status, error["code"], error["message"]) == (409, "SoldOut", "pear is sold out")
             assert error["attributes"] == {"item": "pear"}
+
+            status, error = post(address, f"calls/{name}", {"how": "message field"})
+            assert (error["message"], error["attributes"]) == ("two days late", {"days": 2})
+
+            status, error = post(address, f"calls/{name}", {"how": "wrong type"})
+            assert (status, error["attributes"]) == (409, {"item": 7, "not sent": FAULTY["wrong type"]})
 
 
 def test_refusal_of_a_previous_application_has_the_class_that_the_new_one_declares() -> None:
@@ -260,6 +477,49 @@ def test_refusal_of_a_previous_application_has_the_class_that_the_new_one_declar
         assert refusal_of(lambda: node.query(Ask("message"))) == Replaced("pear")
 
 
+def migrating(old: Any, new: zc.Application[Any, Any, Any]) -> zc.Application[Any, Any, Any]:
+    return new.replace(version=2, previous=old, migrate=lambda state, context: state)
+
+
+@pytest.mark.parametrize(("by_old", "by_new", "kind"), [(SoldOut, None, zc.DomainError), (None, SoldOut, SoldOut)])
+def test_refusal_of_a_previous_application_may_be_declared_by_either_release(
+    by_old: Any, by_new: Any, kind: Any
+) -> None:
+    old = shop(by_old)
+    with refusal_warnings() as warnings, Cluster(old) as cluster:
+        cluster.restart(1, migrating(old, shop(by_new)))
+        cluster.restart(2, migrating(old, shop(by_new)))
+        cluster.crash(3)  # so the version does not rise
+        assert type(refusal_of(lambda: cluster.at(1).propose(Buy("dataclass")))) is kind
+        assert type(refusal_of(lambda: cluster.at(1).query(Ask("dataclass")))) is kind
+    assert warnings == []
+
+
+def test_refusal_that_only_previous_declares_counts_as_declared_until_the_rise() -> None:
+    answer: Deferred[None] = Deferred()
+    queries: list[Ask] = []
+
+    def answer_later(state: object, query: Ask) -> Deferred[None]:
+        queries.append(query)
+        return answer
+
+    old = shop(SoldOut).replace(query=answer_later)
+    new = migrating(old, shop(None))
+    with Cluster(old) as cluster:
+        cluster.restart(1, new)
+        asked = cluster.node(1).query(Ask("dataclass"), timeout=60)
+        cluster.advance_until(lambda: queries)
+        cluster.restart(2, new)
+        cluster.restart(3, new)
+        cluster.advance_until(lambda: cluster.node(1).serving.membership.levels.application == 2)
+        cluster.advance(1)
+
+        answer.errback(SoldOut("pear"))
+        assert refusal_of(lambda: cluster.wait(asked)).reason == "SoldOut"
+        with pytest.raises(AssertionError, match="not declared"):
+            cluster.propose(Buy("dataclass"))
+
+
 def test_class_with_the_same_name_in_another_application_does_not_matter() -> None:
     other = zc.declare_raft_types(refusals=Orders.Closed)
     assert type(other.own_refusal(zc.DomainError("Closed"))) is Orders.Closed
@@ -267,9 +527,8 @@ def test_class_with_the_same_name_in_another_application_does_not_matter() -> No
 
 
 def test_base_does_not_get_the_refusals_of_its_subclass() -> None:
-    error = zc.Application(Counter).types.own_refusal(zc.DomainError("TooMany", "", {"_most": 1}))
-    assert type(error) is zc.DomainError
-    assert notes_of(error)[0].endswith("give the class Counter the keyword refusals=Closed | SoldOut | TooMany")
+    problem = zc.Application(Counter).types.problem_of_refusal(TooMany(1))
+    assert problem.endswith("give the class Counter the keyword refusals=Closed | SoldOut | TooMany")
 
 
 def test_refusal_of_a_check_does_not_become_the_result_of_a_command() -> None:
@@ -285,7 +544,7 @@ def test_refusal_can_be_a_part_of_a_result_whether_or_not_it_is_declared(refusal
 
 
 @pytest.mark.parametrize(
-    ("details", "cause"), [({}, "required positional argument: 'item'"), ({"item": 7}, "its field item is no str")]
+    ("details", "cause"), [({}, "the field 'item' is missing"), ({"item": 7}, "item: expected str, got int")]
 )
 def test_refusal_that_cannot_be_built_is_plain_and_says_why(details: dict[str, int], cause: str) -> None:
     error = zc.DomainError("SoldOut", "from another release", details)
@@ -293,11 +552,10 @@ def test_refusal_that_cannot_be_built_is_plain_and_says_why(details: dict[str, i
     assert cause in notes_of(error)[0]
 
 
-def test_refusal_whose_constructor_raises_at_the_caller_is_plain() -> None:
+def test_constructor_of_a_refusal_does_not_run_at_the_caller() -> None:
     kind = attrs.make_class("Few", {"left": attrs.field(type=int, validator=attrs.validators.gt(0))}, (zc.DomainError,))
-    error = zc.DomainError("Few", "", {"left": 0})
-    assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
-    assert "'left' must be > 0" in notes_of(error)[0]
+    made: Any = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Few", "", {"left": 0}))
+    assert (type(made), made.left) == (kind, 0)
 
 
 def test_refusal_of_another_release_may_lack_a_field_with_a_default_or_have_a_further_one() -> None:
@@ -305,20 +563,12 @@ def test_refusal_of_another_release_may_lack_a_field_with_a_default_or_have_a_fu
 
     made = SHOP.types.own_refusal(zc.DomainError("SoldOut", "", {"item": "pear", "since": 3}))
     assert made == SoldOut("pear")
-    assert made.details["since"] == 3
 
 
 def test_refusal_with_a_renamed_field_is_plain_and_does_not_get_the_default() -> None:
     error = zc.DomainError("Replaced", "", {"item": "pear", "substitutes": []})
     assert SHOP.types.own_refusal(error) is error
     assert "has 'substitutes' and lacks 'offers'" in notes_of(error)[0]
-
-
-def test_refusal_with_details_of_its_own_may_lack_a_field_with_a_default() -> None:
-    fields: Any = [("details", dict[str, int]), ("since", int, 0)]
-    kind = make_dataclass("Late", fields, bases=(zc.DomainError,))
-    made = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Late", "", {"days": 2}))
-    assert made == kind({"days": 2})
 
 
 TOO_LARGE = {name: list(range(FEW_ITEMS // 2)) for name in ("rows", "seats", "gates")}
@@ -330,15 +580,26 @@ def test_refusal_whose_details_are_too_large_is_plain_and_gets_no_defaults() -> 
     kind = make_dataclass("Taken", fields, bases=(zc.DomainError,))
     error = zc.DomainError(*parts_of(kind(**TOO_LARGE)))
     assert error.details == {"not sent": "the details are too large"}
+    assert "too large" in zc.declare_raft_types(refusals=kind).problem_of_refusal(kind(**TOO_LARGE))
     assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
     assert "too large" in notes_of(error)[0]
 
 
-def test_refusal_without_fields_keeps_its_class_if_its_details_are_too_large() -> None:
-    error = zc.DomainError(*parts_of(Closed("Closed", "until noon", TOO_LARGE)))
-    made = SHOP.types.own_refusal(error)
-    assert type(made) is Closed
-    assert list(made.details) == ["not sent"]
+def test_refusal_without_fields_has_its_details_unless_they_are_too_large() -> None:
+    assert as_it_arrives(Closed("until noon", details={"hour": 12})).details == {"hour": 12}
+    assert list(as_it_arrives(Closed("until noon", details=TOO_LARGE)).details) == ["not sent"]
+
+
+def test_encoding_of_a_refusal_stops_at_the_size_of_a_result() -> None:
+    refusal = with_field(list[str])(["x" * (1 << 20)] * 1000)
+    tracemalloc.start()
+    try:
+        _, _, details = parts_of(refusal)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert "not sent" in details
+    assert peak < 2 * MAX_RESPONSE_BYTES
 
 
 @dataclass(frozen=True)
@@ -354,14 +615,14 @@ class WithFee:
         self.cents += 50
 
 
-@dataclass
-class Note:
-    about: dict[str, Any]
+def changed_fee() -> WithFee:
+    fee = WithFee(100)
+    vars(fee)["tip"] = 5
+    return fee
 
 
-@dataclass
-class SignedNote(Note):
-    by: str
+class Seat(NamedTuple):
+    row: int
 
 
 def as_it_arrives(refusal: zc.DomainError) -> Any:
@@ -372,38 +633,38 @@ def as_it_arrives(refusal: zc.DomainError) -> Any:
     ("kind", "value"),
     [
         (Offer, SpecialOffer(Size.LARGE, Decimal(1), "noon")),
-        (Note, SignedNote({}, "anna")),
-        (list[WithFee], [WithFee(100)]),
         (str, IPv4Address("10.0.0.1")),
+        (Sequence[str], ["a"]),
+        (dict[str, int], defaultdict(int, a=1)),
+        (int, HTTPStatus.OK),
+        (Any, Size.LARGE),
+        (list[WithFee], [changed_fee()]),
     ],
 )
 def test_refusal_whose_field_would_arrive_changed_is_plain_and_says_why(kind: Any, value: object) -> None:
     error = as_it_arrives(with_field(kind)(value))
     assert type(error) is zc.DomainError
-    assert "its field value would arrive changed" in notes_of(error)[0]
+    assert "Odd.value" in notes_of(error)[0]
 
 
 @pytest.mark.parametrize(
     ("kind", "value"),
     [
-        (Sequence[str], ["a"]),
-        (Sequence[str], ("a",)),
-        (Sequence[Offer], [Offer(Size.LARGE, Decimal("1.10"))]),
-        (frozenset[int], {1, 2}),
-        (frozenset[Offer], frozenset(Offer(Size.LARGE, Decimal(each)) for each in range(9))),
-        (dict[str, int], defaultdict(int, a=1)),
-        (int, HTTPStatus.OK),
+        (Sequence[Offer], (Offer(Size.LARGE, Decimal("1.10")),)),
+        (set[Size], {Size.LARGE}),
+        (dict[int, Offer], {1: Offer(Size.LARGE, Decimal(1))}),
+        (list[WithFee], [WithFee(100)]),
+        (Offer | Buy | int, Buy("now")),
+        (Seat, Seat(4)),
+        (SoldOut | None, SoldOut("pear")),
         (float, 1),
         (float, math.nan),
-        (Decimal, 0),
-        (Any, IPv4Address("10.0.0.1")),
+        (Any, {"sizes": ("large",)}),
     ],
 )
-def test_refusal_keeps_its_class_if_a_field_arrives_with_an_equal_value_also_when_it_is_raised_again(
-    kind: Any, value: object
-) -> None:
-    odd = make_dataclass("Odd", [("value", kind), ("size", Size)], bases=(zc.DomainError,))
-    assert type(as_it_arrives(as_it_arrives(odd(value, Size.LARGE)))) is odd
+def test_field_of_a_refusal_arrives_as_it_is_also_when_that_is_raised_again(kind: Any, value: object) -> None:
+    refusal = with_field(kind)(value)
+    assert repr(as_it_arrives(as_it_arrives(refusal))) == repr(refusal)
 
 
 def test_refusal_that_is_changed_and_raised_again_arrives_with_the_new_value() -> None:
@@ -412,35 +673,10 @@ def test_refusal_that_is_changed_and_raised_again_arrives_with_the_new_value() -
     assert as_it_arrives(caught).item == "fig"
 
 
-@pytest.mark.parametrize("kind", [Any, dict[str, Any]])
-def test_refusal_keeps_its_class_if_a_field_that_takes_any_value_gets_plain_data(kind: Any) -> None:
-    odd = with_field(kind)
-    made = zc.declare_raft_types(refusals=odd).own_refusal(zc.DomainError(*parts_of(odd({"size": Size.LARGE}))))
-    assert made == odd({"size": "large"})
-
-
-def test_refusal_is_plain_if_one_of_its_details_would_replace_a_field() -> None:
-    kind = make_dataclass("Invalid", [("name", str), ("details", dict[str, str])], bases=(zc.DomainError,))
-    error = zc.DomainError(*parts_of(kind("signup", {"name": "is too short"})))
-    assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
-    assert "a detail has the name of the field name" in notes_of(error)[0]
-    assert type(as_it_arrives(as_it_arrives(kind("signup", {"mail": "is missing"})))) is kind
-
-
-@pytest.mark.parametrize(
-    "field_of_attrs",
-    [{"_balance": attrs.field(default=0)}, {"copy": attrs.field(default=attrs.Factory(id, takes_self=True))}],
-    ids=["private", "takes_self"],
-)
-def test_refusal_cannot_carry_an_attrs_class_whose_fields_would_not_arrive(field_of_attrs: Any) -> None:
-    with pytest.raises(TypeError, match="a refusal cannot carry Account"):
-        zc.declare_raft_types(refusals=with_field(attrs.make_class("Account", field_of_attrs)))
-
-
-def test_field_that_the_constructor_does_not_take_arrives() -> None:
-    kind = make_dataclass("Late", [("days", int, field(init=False, default=0))], bases=(zc.DomainError,))
-    made: Any = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Late", "", {"days": 2}))
-    assert (type(made), made.days) == (kind, 2)
+def test_undeclared_refusal_with_a_type_that_cannot_be_converted_keeps_its_other_details() -> None:
+    kind = make_dataclass("Blocked", [("address", IPv4Address), ("size", Size)], bases=(zc.DomainError,))
+    _, _, details = parts_of(kind(IPv4Address("10.0.0.1"), Size.LARGE))
+    assert details == {"address": "(a value of type IPv4Address cannot be sent)", "size": "large", "not sent": ANY}
 
 
 @pytest.mark.parametrize("how", DECLARED)
@@ -455,20 +691,45 @@ def test_types_keep_their_refusals_in_another_process() -> None:
     assert type(types.own_refusal(zc.DomainError("Closed"))) is Closed
 
 
-SENT_BY_0_8_0 = {
+SENT_BY_0_9_0 = {
     "message": b"\x83fClosedowe open at nine\xa0",
     "dataclass": b"\x83gSoldOutppear is sold out\xa1ditemdpear",
     "inherited": b"\x83hReplacedppear is sold out\xa2ditemdpearfoffers\xa1At\x81\xa2dsizeelargeeprice\xa1ANd1.10",
     "attrs": b"\x83gTooManyqTooMany: _most=24\xa1e_most\x18\x18",
+    "message field": b"\x83dLatemtwo days late\xa1ddays\x02",
+    "post_init": b"\x83iExplainedpthere is no pear\xa1ditemdpear",
+    "containers": (
+        b"\x83fBookedxhBooked: until=2027-01-04, seats=frozenset({7}), prices={<Size.LARGE: 'large'>: Decimal('2')}, "
+        b"offer=None\xa4euntil\xa1AYj2027-01-04eseats\xa1Az\x81\x07fprices\xa1elarge\xa1ANa2eoffer\xf6"
+    ),
     "derived": b"\x83kClosedTodaylit is Sunday\xa0",
-    "constructor": b"\x83nOwnConstructorono pear is left\xa0",
     "plain": b"\x83hsold_outlnone is left\xa1dleft\x00",
 }
 
 
-@pytest.mark.parametrize("how", SENT_BY_0_8_0)
-def test_refusal_has_the_bytes_that_0_8_0_sends(how: str) -> None:
-    assert REFUSAL.encode(parts_of(ERRORS[how]())) == SENT_BY_0_8_0[how]
+@pytest.mark.parametrize("how", SENT_BY_0_9_0)
+def test_refusal_is_sent_with_the_values_that_0_9_0_sends(how: str) -> None:
+    assert parts_of(ERRORS[how]()) == REFUSAL.decode(SENT_BY_0_9_0[how])
+
+
+@pytest.mark.parametrize("how", DECLARED)
+def test_refusal_from_0_9_0_arrives_as_it_was_raised(how: str) -> None:
+    plain = zc.DomainError(*REFUSAL.decode(SENT_BY_0_9_0[how]))
+    assert_is_like(SHOP.types.own_refusal(plain), ERRORS[how]())
+
+
+def test_field_message_without_a_default_gets_the_message_that_0_9_0_sends() -> None:
+    kind = with_field(str, "message")
+    plain = zc.DomainError(*REFUSAL.decode(b"\x83cOddbno\xa0"))
+    assert zc.declare_raft_types(refusals=kind).own_refusal(plain) == kind("no")
+
+
+@pytest.mark.parametrize(
+    ("kind", "details"), [(Seat, {"value": (4,)}), (set[Size], {"value": ["large"]}), (Offer | int, {"value": {}})]
+)
+def test_field_that_0_9_0_sends_in_another_form_makes_the_refusal_plain(kind: Any, details: Any) -> None:
+    error = zc.DomainError("Odd", "", details)
+    assert zc.declare_raft_types(refusals=with_field(kind)).own_refusal(error) is error
 
 
 class InheritedConstructor(OwnConstructor):
@@ -480,34 +741,28 @@ class OwnNew(zc.DomainError):
         return super().__new__(cls, item)
 
 
-class FurtherArgument(SoldOut):
-    def __init__(self, item: str, shelf: int) -> None:
-        super().__init__(item)
-        self.shelf = shelf
-
-
-@dataclass
-class WithInitVar(zc.DomainError):
-    shelf: InitVar[int]
-
-
 @dataclass
 class OwnReason(zc.DomainError):
     item: str
     reason = "sold_out"
 
 
+class OnlyReason(zc.DomainError):
+    reason = "sold_out"
+
+
+class InheritedReason(OnlyReason):
+    pass
+
+
+@dataclass
+class OwnDetails(zc.DomainError):
+    item: str
+    details = {"shop": 1}
+
+
 def with_field(kind: object, name: str = "value") -> type:
     return make_dataclass("Odd", [(name, kind)], bases=(zc.DomainError,))
-
-
-@pytest.mark.parametrize(
-    ("name", "kind", "value"),
-    [("message", str, "no"), ("details", dict[str, int], {"left": 1}), ("details", Any, {}), ("reason", str, "late")],
-)
-def test_field_may_have_the_name_and_the_type_of_an_attribute_of_the_base(name: str, kind: Any, value: Any) -> None:
-    odd = with_field(kind, name)
-    assert zc.declare_raft_types(refusals=odd).own_refusal(zc.DomainError(*parts_of(odd(value)))) == odd(value)
 
 
 def declare_for_a_class(refusals: Any) -> None:
@@ -527,17 +782,21 @@ def declare_for_a_class(refusals: Any) -> None:
         (OwnConstructor, "OwnConstructor has its own __init__.* make the class a @dataclass"),
         (InheritedConstructor, "InheritedConstructor has its own __init__"),
         (OwnNew, "OwnNew has its own __new__"),
-        (FurtherArgument, r"its fields \(item\), but its constructor takes \(item, shelf\)"),
-        (WithInitVar, r"its constructor takes \(shelf\)"),
         (Closed | Orders.Closed, r"test_refusals.Closed and \S+Orders.Closed have the same name"),
-        (with_field(list[IPv4Address]), "Odd.value: a refusal cannot carry"),
-        (with_field(Offer | Buy), "Odd.value: a refusal cannot carry"),
-        (with_field(Enum("Rate", {"HALF": 0.5})), "an enum of texts or of integers"),
-        (with_field(str, "details"), "Odd.details would arrive as a dict"),
-        (with_field(list[str], "details"), "Odd.details would arrive as a dict"),
-        (with_field(str | None, "message"), "Odd.message would arrive as a str"),
+        (with_field(list[IPv4Address]), "Odd.value: IPv4Address has no conversion"),
+        (with_field(frozenset[Offer]), "cannot be an item of a set"),
+        (with_field(list[dict[tuple[int, Seat], int]]), "or the key of a dict"),
+        (with_field(int, "code"), "Odd.code: every DomainError has this attribute"),
+        (with_field(str, "advice"), "Odd.advice: every DomainError has this attribute"),
+        (with_field(str, "reason"), "Odd.reason: every DomainError has this attribute"),
+        (with_field(dict[str, int], "details"), "Odd.details: every DomainError has this attribute"),
+        (attrs.make_class("Odd", ["args"], (zc.DomainError,)), "Odd.args: every DomainError has this attribute"),
+        (with_field(str | None, "message"), "Odd.message is the message of the refusal"),
         (OwnReason, "OwnReason has the class attribute reason"),
-        (with_field("Missing"), "a field of the refusal Odd cannot be resolved"),
+        (OnlyReason, "OnlyReason has the class attribute reason"),
+        (InheritedReason, "InheritedReason has the class attribute reason"),
+        (OwnDetails, "OwnDetails has the class attribute details"),
+        (with_field("Missing"), "Odd has no conversion: name 'Missing' is not defined"),
         ([Closed, SoldOut], r"as in refusals=SoldOut \| Closed, not a list"),
         (Closed | KeyError, "not KeyError"),
         (zc.DomainError, "not DomainError"),
@@ -547,3 +806,24 @@ def declare_for_a_class(refusals: Any) -> None:
 def test_refusal_that_could_not_arrive_is_refused_at_its_declaration(declare: Any, refusals: Any, text: str) -> None:
     with pytest.raises(TypeError, match=text):
         declare(refusals)
+
+
+@pytest.mark.parametrize("result", [list[int | Explained], dict[str, tuple[Explained, ...]]])
+def test_exception_with_post_init_is_refused_in_the_type_of_a_result(result: Any) -> None:
+    text = "Explained is an exception with __post_init__"
+    with pytest.raises(TypeError, match=text):
+        zc.declare_raft_types(response=result)
+    with pytest.raises(TypeError, match=text):
+        zc.declare_raft_types(make_dataclass("Sell", [], bases=(new_class("Base", (zc.Command[result],)),)))
+    with pytest.raises(TypeError, match=text):
+        zc.declare_raft_types(refusals=with_field(result))
+
+
+def test_result_type_of_a_batch_that_cannot_be_converted_is_refused_without_the_advice_to_write_any() -> None:
+    @dataclass
+    class SellMany(zc.Command[list[list[str] | SoldOut]]):
+        items: list[str]
+
+    with pytest.raises(TypeError, match="wrap it in a class") as refused:
+        zc.declare_raft_types(SellMany)
+    assert "Any" not in str(refused.value)

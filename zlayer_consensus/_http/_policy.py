@@ -152,7 +152,6 @@ class HttpRequest:
         :meta private:
         """
         error = failure.value
-        # A refusal that is a dataclass has no reason, because its constructor does not call that of DomainError.
-        if isinstance(error, RequestRefused | DomainError) and getattr(error, "reason", "") == "forbidden":
+        if isinstance(error, RequestRefused | DomainError) and error.reason == "forbidden":
             return Failure(self.forbid(error))
         return failure

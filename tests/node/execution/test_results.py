@@ -30,10 +30,6 @@ class Unencodable:
     """A type that no codec supports."""
 
 
-class SoldOut(DomainError):
-    """A subclass of ``DomainError``."""
-
-
 class Size(Enum):
     LARGE = "large"
 
@@ -62,18 +58,18 @@ def apply(state: dict[str, Any], command: Any) -> Any:
             jobs.append({"ours": 1})
             return {"it": [Unencodable()]}
         case ["refuse"]:
-            raise SoldOut("sold_out", "none left", {"jobs": jobs, "names": {"a"}})
+            raise DomainError("sold_out", "none left", {"jobs": jobs, "names": {"a"}})
         case ["refuse strangely"]:
-            raise SoldOut("sold_out", "none left", {"it": Unencodable(), "count": 1})
+            raise DomainError("sold_out", "none left", {"it": Unencodable(), "count": 1})
         case ["refuse with a dataclass"]:
             raise Taken("A1", Size.LARGE)
         case ["refuse at length"]:
-            raise SoldOut("sold_out", "none left", {"it": [[]] * 20_000})
+            raise DomainError("sold_out", "none left", {"it": [[]] * 20_000})
         case ["count"]:
             jobs.append({})
             return [[]] * 70_000
         case ["refuse with a list"]:
-            raise SoldOut("sold_out", "none left", ["a"])  # type: ignore[arg-type]
+            raise DomainError("sold_out", "none left", ["a"])  # type: ignore[arg-type]
         case ["look up", key]:
             return state[key]
         case ["environment", kind]:

@@ -122,7 +122,7 @@ def _application(version: int) -> Application[Any, Any, Any]:
     return Application(
         lambda: FunctionStateMachine(Registers(), _apply),
         name="registers",
-        types=declare_raft_types(_Command),
+        types=declare_raft_types(_Command, refusals=NoValue),
         check_command=_check_command,
         version=version,
         command_version=_command_version,
