@@ -69,8 +69,8 @@ test-slow: venv ## Run the other tests: the slow ones, and those that need root,
 
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
-VERSION_DEPENDENT := tests/encoding tests/replicated tests/sqlite tests/adapters tests/kv/adapters tests/processes/test_fork.py
-VERSION_DEPENDENT += --ignore=tests/replicated/processes
+VERSION_DEPENDENT := tests/encoding tests/contrib/replicated tests/contrib/replicated/sqlite tests/adapters tests/contrib/kv/adapters tests/processes/test_fork.py
+VERSION_DEPENDENT += --ignore=tests/contrib/replicated/processes
 VERSIONS = $(shell sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
@@ -89,8 +89,8 @@ pythons: ## Run the quick and the slow tests with Python 3.13, and some with 3.1
 	done
 
 # Those that depend most on our dependencies.
-DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/kv/etcd/test_grpc.py tests/sqlite/test_machine.py
-DEPENDENCY_TESTS += tests/replicated/test_models.py tests/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
+DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/contrib/kv/etcd/test_grpc.py tests/contrib/replicated/sqlite/test_machine.py
+DEPENDENCY_TESTS += tests/contrib/replicated/test_models.py tests/contrib/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
 LOWEST := $(VENV)-lowest
 
 # The constraints are the lower bounds in setup.cfg, without those of the extra dev.
@@ -108,8 +108,8 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 MACHINE := --scenario tests.kits.applications.registries:migration
-STORE := --scenario tests.kv.simulation._coordination:scenario
-CLASSES := --scenario tests.replicated.simulation._shop:scenario
+STORE := --scenario tests.contrib.kv.simulation._coordination:scenario
+CLASSES := --scenario tests.contrib.replicated.simulation._shop:scenario
 
 # Most of the known bugs show within these seeds.
 simulate: venv ## Simulate clusters under faults, one for each of some seeds
@@ -169,7 +169,7 @@ mutants: venv ## Put known bugs into copies of the code, and see that the simula
 
 # Some parts only, or with etcd in the place of our nodes: make compat ONLY="tooz patroni" ETCD=1
 compat: venv ## Run programs that were written for etcd, and compare the results with etcd's
-	@$(BIN)/python -m tests.compat $(ONLY) $(if $(ETCD),--etcd)
+	@$(BIN)/python -m tests.contrib.compat $(ONLY) $(if $(ETCD),--etcd)
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
 # Beside the nodes of another checkout: make bench ONLY=payments AGAINST=../other

@@ -16,6 +16,7 @@ from twisted.web.server import NOT_DONE_YET
 import zlayer_consensus as zc
 from tests.kits.applications import settings
 from tests.kits.applications.configured import Total
+from zlayer_consensus.contrib import replicated
 
 from ._outstanding import COMMAND, Outstanding
 
@@ -61,13 +62,13 @@ class Run(Resource):
 
 
 @dataclass
-class Counter(zc.Replicated):
+class Counter(replicated.Replicated):
     """Counts commands, as the class for PySyncObj does."""
 
     count: int = 0
     length: int = 0
 
-    @zc.command
+    @replicated.command
     def add(self, command: bytes) -> int:
         self.count += 1
         self.length += len(command)

@@ -8,7 +8,8 @@ from functools import partial
 from typing import Any, Final
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 from ._application import Run
 
@@ -32,10 +33,10 @@ class Bucket:
 
 
 @dataclass
-class InObjects(zc.Replicated):
+class InObjects(replicated.Replicated):
     by_id: dict[int, Bucket] = field(default_factory=dict)
 
-    @zc.command
+    @replicated.command
     def take(self, number: int, cost: int) -> Verdict:
         bucket = self.by_id.setdefault(number, Bucket(1e9, 0))
         bucket.tokens -= cost
@@ -45,7 +46,7 @@ class InObjects(zc.Replicated):
 
 
 class InRows(ReplicatedDatabase):
-    @zc.command
+    @replicated.command
     def take(self, number: int, cost: int) -> Verdict:
         [(tokens,)] = self.db.execute(
             "UPDATE buckets SET tokens = tokens - ?, updated = ?, hits = hits + 1 WHERE id = ? RETURNING tokens",

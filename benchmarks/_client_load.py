@@ -105,11 +105,11 @@ def main(name: str, host: str, port: str) -> None:
     address = f"{host}:{port}"
     match name:
         case "aio.KeyValueClient":
-            from zlayer_consensus import aio
+            from zlayer_consensus.contrib.kv import aio
 
             with_asyncio(lambda: aio.KeyValueClient([address]))
         case "blocking.KeyValueClient":
-            from zlayer_consensus import blocking
+            from zlayer_consensus.contrib.kv import blocking
 
             with_threads(blocking.KeyValueClient([address]))
         case "aetcd":

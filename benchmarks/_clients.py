@@ -11,7 +11,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 
 from tests import ROOT
-from tests.compat._environment import install
+from tests.contrib.compat._environment import install
 from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer
 
 from ._measure import OURS, Row, measure_in_rounds, summary

@@ -11,10 +11,10 @@ from random import Random
 from statistics import median
 from typing import Final
 
-import zlayer_consensus as zc
 from tests import ROOT
 from tests.kits.real_nodes.clusters import ZLayer, wait_for
 from zlayer_consensus import blocking
+from zlayer_consensus.contrib import replicated
 
 from ._measure import Meter, Row, memory
 
@@ -34,17 +34,17 @@ class Card:
 
 
 @dataclass
-class Board(zc.Replicated):
+class Board(replicated.Replicated):
     cards: dict[int, Card] = field(default_factory=dict)
-    by_room = zc.Index(cards, "room")
-    by_author = zc.Index(cards, "author")
+    by_room = replicated.Index(cards, "room")
+    by_author = replicated.Index(cards, "author")
 
-    @zc.command
+    @replicated.command
     def add(self, room: int, count: int) -> None:
         for key in range(len(self.cards), len(self.cards) + count):
             self.cards[key] = Card(room, f"user {key % _AUTHORS}", f"the text of card {key}")
 
-    @zc.query
+    @replicated.query
     def page(self, room: int) -> list[Card]:
         return list(self.by_room(room, reverse=True, limit=50).values())
 

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-import zlayer_consensus as zc
 from tests import ROOT
 from tests.kits.real_nodes.clusters import ZLayer
 from zlayer_consensus import aio
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 from ._measure import Row, memory
 
@@ -26,14 +26,14 @@ _TIMEOUT: Final = 300.0
 
 
 @dataclass
-class Fields(zc.Replicated):
+class Fields(replicated.Replicated):
     texts: dict[int, str] = field(default_factory=dict)
 
-    @zc.command
+    @replicated.command
     def say(self, first: int, count: int, text: str) -> None:
         self.texts.update(dict.fromkeys(range(first, first + count), text))
 
-    @zc.query
+    @replicated.query
     def text(self, room: int) -> str:
         return self.texts.get(room, "")
 
@@ -41,11 +41,11 @@ class Fields(zc.Replicated):
 class SQLite(ReplicatedDatabase):
     migrations = {"first": "CREATE TABLE texts (room INTEGER PRIMARY KEY, text TEXT)"}
 
-    @zc.command
+    @replicated.command
     def say(self, first: int, count: int, text: str) -> None:
         self.db.executemany("REPLACE INTO texts VALUES (?, ?)", [(first + each, text) for each in range(count)])
 
-    @zc.query
+    @replicated.query
     def text(self, room: int) -> str:
         return "".join(text for (text,) in self.db.execute("SELECT text FROM texts WHERE room = ?", [room]))
 

@@ -93,7 +93,7 @@ async def _postgresql(way: str, url: str, accounts: int, connections: int) -> As
 
 @asynccontextmanager
 async def _class(way: str, address: str, accounts: int) -> AsyncIterator[SimpleNamespace]:
-    from tests.kits.applications.payments import InDatabase, InFields
+    from tests.contrib.kits.applications.payments import InDatabase, InFields
     from zlayer_consensus import aio
 
     kind: Any = InFields if way == "fields" else InDatabase
@@ -108,7 +108,7 @@ async def _class(way: str, address: str, accounts: int) -> AsyncIterator[SimpleN
 
 def _embedded(way: str, address: str, accounts: int) -> None:
     import zlayer_consensus as zc
-    from tests.kits.applications.payments import InFields
+    from tests.contrib.kits.applications.payments import InFields
     from zlayer_consensus import blocking
 
     def reads(node: Any) -> SimpleNamespace:

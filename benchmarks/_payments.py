@@ -13,7 +13,7 @@ from typing import Any, Final
 import attrs
 
 from tests import ROOT
-from tests.kits.applications.payments import BALANCE, InDatabase, InFields
+from tests.contrib.kits.applications.payments import BALANCE, InDatabase, InFields
 from tests.kits.real_nodes import postgresql
 from tests.kits.real_nodes.clusters import Checkout
 from zlayer_consensus import blocking

@@ -17,6 +17,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 import zlayer_consensus as zc
+from zlayer_consensus.contrib import replicated
 
 __all__ = ["application"]
 
@@ -28,12 +29,12 @@ def _compute(seconds: float) -> None:
 
 
 @dataclass
-class Slow(zc.Replicated):
-    @zc.command
+class Slow(replicated.Replicated):
+    @replicated.command
     def work(self, seconds: float) -> None:
         _compute(seconds)
 
-    @zc.query
+    @replicated.query
     def look(self, seconds: float) -> None:
         _compute(seconds)
 

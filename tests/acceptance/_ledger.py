@@ -24,9 +24,11 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
-from zlayer_consensus import blocking, kv
+from zlayer_consensus import blocking
+from zlayer_consensus.contrib import kv, replicated
+from zlayer_consensus.contrib.kv import blocking as kv_blocking
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 from zlayer_consensus.errors import ConsensusError
-from zlayer_consensus.sqlite import ReplicatedDatabase
 
 if TYPE_CHECKING or __package__:
     from . import _ledger_machine
@@ -55,21 +57,21 @@ def _check(item: str) -> None:
 
 
 @dataclass
-class Fields(zc.Replicated):
+class Fields(replicated.Replicated):
     appended: list[Entry] = field(default_factory=list)
     counts: dict[int, int] = field(default_factory=dict)
 
-    @zc.command
+    @replicated.command
     def count(self, caller: int) -> int:
         self.counts[caller] = self.counts.get(caller, 0) + 1
         return self.counts[caller]
 
-    @zc.command
+    @replicated.command
     def append(self, entry: Entry) -> None:
         self.appended.append(entry)
         _check(entry.item)
 
-    @zc.query
+    @replicated.query
     def items(self, limit: int) -> tuple[int, list[str]]:
         return len(self.appended), [each.item for each in self.appended[:limit]]
 
@@ -77,17 +79,17 @@ class Fields(zc.Replicated):
 class Database(ReplicatedDatabase):
     migrations = {1: "CREATE TABLE items (item TEXT)", 2: "CREATE TABLE counts (caller INTEGER PRIMARY KEY, n INT)"}
 
-    @zc.command
+    @replicated.command
     def count(self, caller: int) -> int:
         sql = "INSERT INTO counts VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n"
         return int(self.db.execute(sql, [caller]).fetchone()[0])
 
-    @zc.command
+    @replicated.command
     def append(self, entry: Entry) -> None:
         self.db.execute("INSERT INTO items VALUES (?)", [entry.item])
         _check(entry.item)
 
-    @zc.query
+    @replicated.query
     def items(self, limit: int) -> tuple[int, list[str]]:
         [(count,)] = self.db.execute("SELECT count(*) FROM items")
         return count, [item for (item,) in self.db.execute("SELECT item FROM items LIMIT ?", [limit])]
@@ -144,7 +146,7 @@ class Ledger:
         self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
         self._kind = kind
         self.client: Any = (
-            blocking.KeyValueClient(addresses, discover=discover)
+            kv_blocking.KeyValueClient(addresses, discover=discover)
             if kind == "store"
             else blocking.ApplicationClient(self._class or self._module.application, addresses, discover=discover)
         )

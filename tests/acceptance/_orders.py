@@ -6,8 +6,8 @@ import sqlite3
 from contextlib import closing
 from typing import Final
 
-import zlayer_consensus as zc
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 _TABLE: Final = "CREATE TABLE orders (id INTEGER PRIMARY KEY, customer TEXT, note BLOB);"
 _INDEX: Final = "CREATE INDEX by_customer ON orders (customer);"
@@ -18,11 +18,11 @@ _NOTE_BYTES, _ROW_BYTES = 150, 230
 class Orders(ReplicatedDatabase):
     migrations = {"orders": _TABLE + _INDEX}
 
-    @zc.command
+    @replicated.command
     def order(self, customer: str) -> None:
         self.db.execute("INSERT INTO orders (customer, note) VALUES (?, zeroblob(?))", [customer, _NOTE_BYTES])
 
-    @zc.query
+    @replicated.query
     def last_id(self) -> int:
         return int(self.db.execute("SELECT max(id) FROM orders").fetchall()[0][0])
 

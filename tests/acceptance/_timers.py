@@ -11,14 +11,15 @@ import uuid
 from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 __all__ = ["APPLICATIONS", "InDatabase", "InObjects", "Timed"]
 
 APPLICATIONS = {"objects": f"{__name__}:InObjects", "sqlite": f"{__name__}:InDatabase"}
 
 
-class Timed(zc.Replicated):
+class Timed(replicated.Replicated):
     """Timers with numbers. A run is recorded with its cluster time, and stays until a client collects it."""
 
     def record(self, number: int) -> None:
@@ -30,12 +31,12 @@ class Timed(zc.Replicated):
     def keep(self, client: int, token: str) -> None:
         raise NotImplementedError
 
-    @zc.query
+    @replicated.query
     def token_of(self, client: int) -> str:
         """Return the last token that a client has drawn, or an empty string."""
         raise NotImplementedError
 
-    @zc.command
+    @replicated.command
     def draw(self, client: int, ending: str) -> tuple[str, str]:
         """Replace the token of a client; return the old one and the new one, or raise as ``ending`` says."""
         old, new = self.token_of(client), f"{uuid.uuid4()} {time.time()} {set('abcdefgh').pop()}"
@@ -44,16 +45,16 @@ class Timed(zc.Replicated):
             raise zc.DomainError(ending) if ending == "refusal" else RecursionError(ending)
         return old, new
 
-    @zc.query
+    @replicated.query
     def runs(self) -> list[tuple[int, int]]:
         """Return the number and the time of each run that nobody has collected."""
         raise NotImplementedError
 
-    @zc.query
+    @replicated.query
     def runs_of(self, number: int) -> list[int]:
         return [at_ms for each, at_ms in self.runs() if each == number]
 
-    @zc.command
+    @replicated.command
     def start(self, number: int, seconds: float) -> int | None:
         """Set or replace a timer, and return its deadline; return None if it has run already."""
         if self.runs_of(number):
@@ -61,17 +62,17 @@ class Timed(zc.Replicated):
         self.timers.set(Timed._run(number), after=seconds)
         return self.context.elapsed_ms + math.ceil(seconds * 1000)
 
-    @zc.command
+    @replicated.command
     def cancel(self, number: int) -> bool:
         return self.timers.cancel(Timed._run(number))
 
-    @zc.command
+    @replicated.command
     def collect(self, number: int) -> list[int]:
         times = self.runs_of(number)
         self.forget(number)
         return times
 
-    @zc.command
+    @replicated.command
     def _run(self, number: int) -> None:
         self.record(number)
 
@@ -84,7 +85,7 @@ class InObjects(Timed, name="timed"):
     def keep(self, client: int, token: str) -> None:
         self.tokens[client] = token
 
-    @zc.query
+    @replicated.query
     def token_of(self, client: int) -> str:
         return self.tokens.get(client, "")
 
@@ -94,7 +95,7 @@ class InObjects(Timed, name="timed"):
     def forget(self, number: int) -> None:
         self.recorded = [each for each in self.recorded if each[0] != number]
 
-    @zc.query
+    @replicated.query
     def runs(self) -> list[tuple[int, int]]:
         return self.recorded
 
@@ -105,7 +106,7 @@ class InDatabase(Timed, ReplicatedDatabase, name="timed"):
     def keep(self, client: int, token: str) -> None:
         self.db.execute("REPLACE INTO tokens VALUES (?, ?, random())", [client, token])
 
-    @zc.query
+    @replicated.query
     def token_of(self, client: int) -> str:
         return "".join(token for (token,) in self.db.execute("SELECT token FROM tokens WHERE client = ?", [client]))
 
@@ -115,6 +116,6 @@ class InDatabase(Timed, ReplicatedDatabase, name="timed"):
     def forget(self, number: int) -> None:
         self.db.execute("DELETE FROM runs WHERE number = ?", [number])
 
-    @zc.query
+    @replicated.query
     def runs(self) -> list[tuple[int, int]]:
         return self.db.execute("SELECT number, at_ms FROM runs ORDER BY rowid").fetchall()

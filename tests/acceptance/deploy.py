@@ -34,7 +34,7 @@ def add_a_thousand(data):
 
 
 @dataclass
-class Counter(zc.Replicated):
+class Counter(replicated.Replicated):
     migrations = {"thousand": add_a_thousand}
 """
 """The start of the class in the second release of the web server."""
@@ -125,7 +125,7 @@ def kubernetes(image: Image) -> None:
 
 
 class Site:
-    """The counter of ``examples/embedded/fastapi_counter.py`` in all pods."""
+    """The counter of ``examples/contrib/embedded/fastapi_counter.py`` in all pods."""
 
     def __init__(self, cluster: Kubernetes) -> None:
         self.cluster = cluster
@@ -203,7 +203,7 @@ def first_start(site: Site) -> None:
 
 def deploy_a_migration(site: Site, program: Path) -> None:
     """Roll out a new image as a StatefulSet does. The migration runs once, and the other pods go on serving."""
-    text = edit(program.read_text(encoding="utf-8"), "\n@dataclass\nclass Counter(zc.Replicated):\n", MIGRATION)
+    text = edit(program.read_text(encoding="utf-8"), "\n@dataclass\nclass Counter(replicated.Replicated):\n", MIGRATION)
     for path in (program, Path(program.name)):  # the second is for zconsensus restore
         path.write_text(text, encoding="utf-8")
     site.most += 1000

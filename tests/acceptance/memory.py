@@ -19,7 +19,7 @@ from typing import Any
 
 from h2.connection import H2Connection
 
-from tests.kits.kv.etcd_wire import b64
+from tests.contrib.kits.kv.etcd_wire import b64
 from tests.kits.real_nodes.forked_cluster import ForkedCluster, ForkedNode
 from tests.kits.real_nodes.local_cluster import LocalNode
 from tests.kits.system import ClusterFailed

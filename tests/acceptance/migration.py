@@ -17,7 +17,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from tests.kits.real_nodes.releases import KINDS, Deployment
+from tests.contrib.kits.real_nodes.releases import KINDS, Deployment
 from zlayer_consensus import blocking
 
 __all__ = ["main", "migrate"]

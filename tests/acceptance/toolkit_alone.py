@@ -1,7 +1,7 @@
 """Checks that the toolkit works without its applications: ``python -m tests.acceptance.toolkit_alone``.
 
-It copies the project, and deletes the three packages, their tests, and the lines that plug them in and export their
-names. In that copy, every module has to import, and the demo has to pass. Of the tests of ``raft``, ``storage``,
+It copies the project, and deletes every folder called ``contrib``, and the lines that plug the applications
+in. In that copy, every module has to import, and the demo has to pass. Of the tests of ``raft``, ``storage``,
 ``network`` and ``node``, the quick ones have to pass, and the slow ones have to load.
 """
 
@@ -17,10 +17,8 @@ from tempfile import TemporaryDirectory
 
 from tests import ROOT
 
-_APPLICATIONS = ("kv", "replicated", "sqlite")
 _COPIED_FOLDERS = ("zlayer_consensus", "twisted", "tests", "examples", "docs")
-_FILES_THAT_NAME_THEM = ("_plugins.py", "__init__.pyi", "aio/__init__.pyi", "blocking/__init__.pyi")
-_LINE_THAT_NAMES_ONE = re.compile(r'^(from \.+|    .*"zlayer_consensus\.)(kv|replicated|sqlite)\b.*\n', re.MULTILINE)
+_LINE_THAT_NAMES_ONE = re.compile(r'^    .*"zlayer_consensus\.contrib\..*\n', re.MULTILINE)
 _CENTRAL_TESTS = ("tests/raft", "tests/storage", "tests/network", "tests/node")
 
 _IMPORT_EVERYTHING = """
@@ -41,17 +39,15 @@ print(len(names), "modules import without the applications")
 def copy_without_applications(copy: Path) -> None:
     """Copy the project into an empty directory, and take the applications out."""
     for folder in _COPIED_FOLDERS:
-        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("_build", "dropin.cache"))
+        shutil.copytree(
+            ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("contrib", "_build", "dropin.cache")
+        )
     for file in ("pyproject.toml", "README.md"):
         shutil.copyfile(ROOT / file, copy / file)
 
-    for name in _APPLICATIONS:
-        shutil.rmtree(copy / "zlayer_consensus" / name)
-        shutil.rmtree(copy / "tests" / name)
-    for file in _FILES_THAT_NAME_THEM:
-        path = copy / "zlayer_consensus" / file
-        text = path.read_text(encoding="utf-8")
-        path.write_text(_LINE_THAT_NAMES_ONE.sub("", text), encoding="utf-8")
+    plugins = copy / "zlayer_consensus" / "_plugins.py"
+    text = plugins.read_text(encoding="utf-8")
+    plugins.write_text(_LINE_THAT_NAMES_ONE.sub("", text), encoding="utf-8")
 
 
 def _run_python(copy: Path, *arguments: str) -> None:

@@ -29,13 +29,13 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from tests.kits.kv.drivers import DRIVERS, twisted_client
+from tests.contrib.kits.kv.drivers import DRIVERS, twisted_client
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.system import ClusterFailed
 from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.contrib.kv import KeyValueClient, Put
 from zlayer_consensus.errors import CallFailed, DomainError
-from zlayer_consensus.kv import KeyValueClient, Put
 
 from ._clients import RETRYABLE, Client, Register, content, number_in
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario

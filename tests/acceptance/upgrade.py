@@ -35,7 +35,7 @@ CURRENT = ROOT
 RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5, "probation": 2}
 # What the old members have in flight at a takeover is a matter of chance.
 TAKEOVERS = 5
-ANOTHER_QUERY = "@zc.query\n    def later(self) -> None: ...\n\n    @zc.query"
+ANOTHER_QUERY = "@replicated.query\n    def later(self) -> None: ...\n\n    @replicated.query"
 REFUSAL = "start the version that the other members run"
 
 
@@ -161,7 +161,7 @@ class Upgrade:
         await self.check_state("mixed, with a current leader", leader=1)
         if self.is_class:
             # The upgrade has made a new release of the class, and only a still newer one can take the lead from it.
-            self.module.write_text(self.module.read_text("utf-8").replace("@zc.query", ANOTHER_QUERY), "utf-8")
+            self.module.write_text(self.module.read_text("utf-8").replace("@replicated.query", ANOTHER_QUERY), "utf-8")
             await self.replace(self.former, 3)
         async with self.bursts(1, 2):
             await self.check_state("mixed, with a former leader", leader=3)

@@ -500,13 +500,14 @@ async def check_types(application: zc.Application[str, bool, list[str]]) -> None
 START = """
 import os, signal, sys, time
 import zlayer_consensus as zc
+from zlayer_consensus.contrib import replicated
 from zlayer_consensus import blocking
-from zlayer_consensus.sqlite import ReplicatedDatabase
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 class Rows(ReplicatedDatabase):
     migrations = {"table": "CREATE TABLE t (n)"}
 
-    @zc.command
+    @replicated.command
     def add(self) -> int:
         self.db.execute("INSERT INTO t VALUES (1)")
         return self.db.execute("SELECT count(*) FROM t").fetchone()[0]

@@ -1,4 +1,4 @@
-"""``examples/embedded/shop.py``, in a test cluster and as real processes."""
+"""``examples/contrib/embedded/shop.py``, in a test cluster and as real processes."""
 
 from __future__ import annotations
 

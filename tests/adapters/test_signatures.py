@@ -5,7 +5,9 @@ from typing import Any, Unpack, get_type_hints
 
 import pytest
 
-from zlayer_consensus import ConsensusNode, Leadership, MemberCalls, aio, blocking, client, kv, node_service
+from zlayer_consensus import ConsensusNode, Leadership, MemberCalls, aio, blocking, client, node_service
+from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.kv import blocking as kv_blocking
 from zlayer_consensus.node import ProposeOptions
 
 ADMINISTRATION = {"check_writes", "cluster", "create_cluster"}
@@ -32,7 +34,7 @@ def parameters(function: Any, without: tuple[str, ...] = ()) -> list[tuple[objec
 @pytest.mark.parametrize("name", CLASSES)
 def test_wrapper_class_has_same_methods_and_parameters_as_twisted_class(module: Any, name: str) -> None:
     ours, (original, left_out) = getattr(module, name), CLASSES[name]
-    if ours is blocking.Lock:
+    if ours is kv_blocking.Lock:
         left_out = {"run"}  # a thread cannot be cancelled
     names = {each for each in dir(original) if not each.startswith("_")}
     assert names - set(dir(ours)) == left_out

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
-from tests.kits.kv.store_clients import StoreTestCase
-from zlayer_consensus import kv
+from tests.contrib.kits.kv.store_clients import StoreTestCase
 from zlayer_consensus._encoding.calls import Call, decode_calls
 from zlayer_consensus.client._caller import Caller
+from zlayer_consensus.contrib import kv
 from zlayer_consensus.errors import (
     ClientClosed,
     DeadlineExceeded,

@@ -10,13 +10,13 @@ import cbor2
 import pytest
 from twisted.internet.defer import Deferred
 
-from tests.kits.kv.fake_cluster import StoreClientTestCase
+from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.web.fake_cluster import ONE, TWO
 from zlayer_consensus._encoding import calls
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame, take_frames
+from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.contrib.kv._client import _stream
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused
-from zlayer_consensus.kv import KeyValueClient
-from zlayer_consensus.kv._client import _stream
 
 PAGE = b"<html>Please log in</html>"
 FIELDS = ("session", "cluster_id", "id", "members", "leader_id", "snapshot", "index", "leases", "header", "result")

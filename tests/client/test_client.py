@@ -11,8 +11,9 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
-from tests.kits.kv.fake_cluster import StoreClientTestCase
+from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO
+from zlayer_consensus.contrib.kv import KeyValueClient
 from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,
@@ -30,7 +31,6 @@ from zlayer_consensus.errors import (
     TransferFailed,
     WrongCluster,
 )
-from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.status import LogPosition
 
 

@@ -23,9 +23,9 @@ from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._drivers._driver import Exchange, Request
 from zlayer_consensus.client._drivers._treq import TreqDriver
+from zlayer_consensus.contrib.kv import APPLICATION, KeyValue, KeyValueClient, PutResult, RangeResult, Result
+from zlayer_consensus.contrib.kv._commands import dump_result
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
-from zlayer_consensus.kv import APPLICATION, KeyValue, KeyValueClient, PutResult, RangeResult, Result
-from zlayer_consensus.kv._commands import dump_result
 
 reactor: Any = _reactor
 

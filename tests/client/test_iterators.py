@@ -12,6 +12,7 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import cancel_a_wait, next_of
+from zlayer_consensus.contrib import replicated
 from zlayer_consensus.testing import Cluster
 
 
@@ -21,14 +22,14 @@ class Filter:
 
 
 @dataclass
-class Mail(zc.Replicated):
+class Mail(replicated.Replicated):
     last: dict[str, str] = field(default_factory=lambda: {"anna": "hello", "bert": "secret"})
 
-    @zc.command
+    @replicated.command
     def send(self, text: str) -> None:
         self.last["anna"] = text
 
-    @zc.query
+    @replicated.query
     def inbox(self, where: Filter) -> str:
         return self.last[where.user]
 

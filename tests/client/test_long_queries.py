@@ -8,9 +8,9 @@ import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
-from tests.kits.kv.store_clients import StoreTestCase
+from tests.contrib.kits.kv.store_clients import StoreTestCase
+from zlayer_consensus.contrib.kv._calls import KeyValueCalls
 from zlayer_consensus.errors import DeadlineExceeded
-from zlayer_consensus.kv._calls import KeyValueCalls
 
 
 class LongQueryTests(StoreTestCase):

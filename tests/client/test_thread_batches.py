@@ -15,15 +15,14 @@ from typing import Any
 import pytest
 
 from tests.kits.threads import in_thread
-from zlayer_consensus import blocking
 from zlayer_consensus._encoding.calls import RESULT, Reply, decode_calls, encode_frame
 from zlayer_consensus.client import BlockingDriver, _batches
 from zlayer_consensus.client._drivers import _blocking
 from zlayer_consensus.client._drivers._driver import Exchange
 from zlayer_consensus.client._drivers._responses import Response
+from zlayer_consensus.contrib.kv import KeyValue, RangeResult, blocking
+from zlayer_consensus.contrib.kv._commands import dump_result
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable
-from zlayer_consensus.kv import KeyValue, RangeResult
-from zlayer_consensus.kv._commands import dump_result
 
 
 class Interrupt(BaseException):

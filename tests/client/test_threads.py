@@ -13,8 +13,8 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from zlayer_consensus import kv
-from zlayer_consensus.kv import KeyValueClient, LocalClient
+from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.kv import KeyValueClient, LocalClient
 from zlayer_consensus.testing import Cluster
 
 

@@ -20,11 +20,11 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import DOCS
 from tests.kits.examples import example
 from zlayer_consensus import ConsensusNode, Query
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib.kv import KeyValueClient
 from zlayer_consensus.node import Wait
 from zlayer_consensus.raft import RaftCore
 
-PACKAGES = ("", ".client", ".kv", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
+PACKAGES = ("", ".client", ".contrib.kv", ".errors", ".node", ".storage", ".network", ".raft", ".tls")
 OBJECTS = {"node": ConsensusNode, "client": KeyValueClient, "core": RaftCore}
 
 

@@ -275,7 +275,7 @@ class PrometheusTests(ProcessesTestCase):
             with contextlib.suppress(HTTPError):
                 urlopen(Request(url, b'{"number": 7}', headers), context=self.context).close()
 
-        self.start("tests.kits.simulated_nodes.classes:Ledger")
+        self.start("tests.contrib.kits.simulated_nodes.classes:Ledger")
         self.check_dashboard(True, send)
         self.wait_until("the bug is reported", lambda: "ZconsensusCallsFail" in self.firing())
 

@@ -7,11 +7,11 @@ import re
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
+from zlayer_consensus.contrib.kv import _reports
+from zlayer_consensus.contrib.replicated._node import _problems as class_problems
 from zlayer_consensus.daemon import _backups
 from zlayer_consensus.daemon._api._monitoring import _status
-from zlayer_consensus.kv import _reports
 from zlayer_consensus.node._base import _problems
-from zlayer_consensus.replicated._node import _problems as class_problems
 
 PROBLEMS_PAGE = DOCS / "reference" / "problems.rst"
 

@@ -251,7 +251,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
-        self.follow("http-api", "etcd-protocol", "keys", before=f"{PLAIN}cp {ROOT}/examples/store/next_number.py .")
+        self.follow(
+            "http-api", "etcd-protocol", "keys", before=f"{PLAIN}cp {ROOT}/examples/contrib/store/next_number.py ."
+        )
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/*/*.{{py,tac}} ."
@@ -278,7 +280,7 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.follow("clients", before=before)
 
     def test_calls_of_a_class_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
-        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/classes/seats.py .
+        before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/contrib/classes/seats.py .
             zconsensus dev seats:Seats >dev.log &
             until grep -q 'is ready' dev.log; do sleep 0.2; done
         """
@@ -340,7 +342,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 
     def test_every_page_with_commands_has_a_test(self) -> None:
-        source = "".join(path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "compat" / "_page.py"))
+        source = "".join(
+            path.read_text("utf-8") for path in (Path(__file__), ROOT / "tests" / "contrib" / "compat" / "_page.py")
+        )
         for page in PAGES:
             if not all(SKIPPED.search(command) for command, _ in examples(page)):
                 self.assertRegex(source, f'"{page}("| before )')

@@ -18,12 +18,13 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 
 from tests import DOCS
+from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.examples import EXAMPLES, PROGRAMS, example
-from tests.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.system import free_ports
-from zlayer_consensus import Application, command, errors
+from zlayer_consensus import Application, errors
+from zlayer_consensus.contrib.replicated import command
 from zlayer_consensus.network import ProbeRequest
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing._contracts._network import ENVELOPE
@@ -43,7 +44,7 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
 
     def test_index_names_every_example_once_under_its_folder(self) -> None:
         index = next(DOCS.rglob("examples.rst")).read_text(encoding="utf-8")
-        folders = re.findall(r"(?m)^``(\w+)/``.*\n((?:   .*\n)+)", index)
+        folders = re.findall(r"(?m)^``([\w/]+)/``.*\n((?:   .*\n)+)", index)
         named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"\* ``(\S+)``", lines)]
         self.assertTrue(named)
         self.assertEqual(sorted(named), sorted(PROGRAMS.values()))
@@ -222,7 +223,7 @@ class RemindersExampleTests(SynchronousTestCase):
 
 class NextNumberExampleTests(StoreClientTestCase):
     def test_concurrent_callers_get_different_numbers(self) -> None:
-        next_number = runpy.run_path(str(EXAMPLES / "store" / "next_number.py"))["next_number"]
+        next_number = runpy.run_path(str(EXAMPLES / "contrib" / "store" / "next_number.py"))["next_number"]
         numbers = [Deferred.fromCoroutine(next_number(self.client)) for _ in range(3)]
         self.wait(0)
         self.assertEqual(sorted(map(self.successResultOf, numbers)), [1, 2, 3])

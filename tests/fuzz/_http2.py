@@ -17,10 +17,10 @@ from tests.kits.web.grpc import framed, request_headers
 from zlayer_consensus._access.admission import RequestKind
 from zlayer_consensus._access.rights import NOBODY
 from zlayer_consensus._http import HTTP2_PREFACE, Head, Route, SiteLimits, limited_site
+from zlayer_consensus.contrib.kv._etcd._errors import EtcdError
+from zlayer_consensus.contrib.kv._etcd.grpc import Call, GrpcServer, Method
 from zlayer_consensus.daemon import HttpRequest
 from zlayer_consensus.errors import Overloaded
-from zlayer_consensus.kv._etcd._errors import EtcdError
-from zlayer_consensus.kv._etcd.grpc import Call, GrpcServer, Method
 
 _SLOTS = 4
 

@@ -34,8 +34,8 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
+from tests.contrib.kits.kv.etcd_messages import RPCS
 from tests.kits.config_files import BOOTSTRAP, JOIN, parse
-from tests.kits.kv.etcd_messages import RPCS
 from tests.kits.simulated_nodes.disasters import back_up_directory
 from tests.kits.storage.backups import Directory, real_snapshot
 from tests.kits.storage.log_store import entries, result
@@ -43,13 +43,29 @@ from tests.kits.storage.snapshots import MEMBERSHIP
 from tests.kits.storage.snapshots import point as snapshot_point
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
-from zlayer_consensus import errors, kv
+from zlayer_consensus import errors
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
+from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.kv import (
+    APPLICATION,
+    Command,
+    Compact,
+    Delete,
+    KeyValueMachine,
+    Put,
+    Range,
+    Txn,
+    decode,
+    encode,
+)
+from zlayer_consensus.contrib.kv._etcd import json as etcd_json
+from zlayer_consensus.contrib.kv._etcd import requests
+from zlayer_consensus.contrib.kv._etcd.grpc import GrpcError, _protobuf
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (
@@ -61,10 +77,6 @@ from zlayer_consensus.errors import (
     StorageCorrupt,
     WrongIdentity,
 )
-from zlayer_consensus.kv import APPLICATION, Command, Compact, Delete, KeyValueMachine, Put, Range, Txn, decode, encode
-from zlayer_consensus.kv._etcd import json as etcd_json
-from zlayer_consensus.kv._etcd import requests
-from zlayer_consensus.kv._etcd.grpc import GrpcError, _protobuf
 from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcRequest, raft_service_resource, request_limits
 from zlayer_consensus.network._codec import decode_request, decode_response, encode_reply, encode_request
 from zlayer_consensus.network._endpoints import ENDPOINT_OF

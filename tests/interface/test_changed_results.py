@@ -10,10 +10,11 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
+from tests.contrib.replicated.test_clients import post
 from tests.kits.applications.functions import function_application
 from tests.kits.real_nodes.served_node import served
-from tests.replicated.test_clients import post
 from zlayer_consensus import blocking
+from zlayer_consensus.contrib import replicated
 from zlayer_consensus.errors import ResultUnavailable
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
@@ -89,18 +90,18 @@ COLLISION = "two keys would both be '1'"
 
 
 @dataclass
-class Mixed(zc.Replicated):
+class Mixed(replicated.Replicated):
     rows: list[dict[Any, str]] = field(default_factory=lambda: [MIXED, {1: "number"}])
 
-    @zc.query
+    @replicated.query
     def first(self) -> dict[Any, str]:
         return self.rows[0]
 
-    @zc.command
+    @replicated.command
     def pop(self) -> dict[Any, str]:
         return self.rows.pop(0)
 
-    @zc.query
+    @replicated.query
     def refuse(self) -> None:
         raise zc.DomainError("mixed", "look", {"row": MIXED})
 

@@ -11,8 +11,8 @@ from twisted.logger import capturedLogs
 from twisted.python.failure import Failure
 
 import zlayer_consensus as zc
-from zlayer_consensus import kv
 from zlayer_consensus._util.deferreds import for_caller
+from zlayer_consensus.contrib import kv, replicated
 from zlayer_consensus.testing import Cluster
 
 
@@ -34,14 +34,14 @@ MACHINE = zc.Application(
 
 
 @dataclass
-class Counter(zc.Replicated):
+class Counter(replicated.Replicated):
     total: int = 0
 
-    @zc.command
+    @replicated.command
     def add(self) -> None:
         self.total += 1
 
-    @zc.query
+    @replicated.query
     def count(self) -> int:
         return self.total
 

@@ -27,13 +27,14 @@ from twisted.internet.defer import Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
+from tests.contrib.replicated.test_clients import post
 from tests.kits.real_nodes.served_node import served
 from tests.kits.refusal_warnings import refusal_warnings
-from tests.replicated.test_clients import post
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._encoding.calls import MAX_RESPONSE_BYTES
 from zlayer_consensus._encoding.cbor import FEW_ITEMS
 from zlayer_consensus._encoding.refusals import REFUSAL, parts_of
+from zlayer_consensus.contrib import replicated
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.testing import Cluster
 
@@ -186,14 +187,14 @@ SHOP = shop(Closed | SoldOut | Replaced | TooMany | Late | Explained | Booked)
 
 
 @dataclass
-class Counter(zc.Replicated, refusals=Closed | SoldOut):
-    @zc.command
+class Counter(replicated.Replicated, refusals=Closed | SoldOut):
+    @replicated.command
     def buy(self, how: str) -> None:
         raise ERRORS[how]()
 
 
-class Catalogue(zc.Replicated, refusals=SoldOut | Replaced):
-    @zc.query
+class Catalogue(replicated.Replicated, refusals=SoldOut | Replaced):
+    @replicated.query
     def ask(self, how: str) -> None:
         raise ERRORS[how]()
 
@@ -767,8 +768,8 @@ def with_field(kind: object, name: str = "value") -> type:
 
 def declare_for_a_class(refusals: Any) -> None:
     @dataclass
-    class Kiosk(zc.Replicated, refusals=refusals):
-        @zc.command
+    class Kiosk(replicated.Replicated, refusals=refusals):
+        @replicated.command
         def buy(self) -> None:
             pass
 

@@ -10,7 +10,8 @@ import pytest
 
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import TWISTD, child_environment, free_ports, wait_for
-from zlayer_consensus import blocking, kv
+from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.kv import blocking
 from zlayer_consensus.errors import ExitCode
 
 pytestmark = pytest.mark.slow

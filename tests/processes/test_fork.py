@@ -20,6 +20,7 @@ PROGRAM = """
 import multiprocessing, os, sys
 from concurrent.futures import ProcessPoolExecutor
 import zlayer_consensus as zc
+from zlayer_consensus.contrib import replicated
 
 def main(node):
     global pool
@@ -36,14 +37,15 @@ if __name__ == "__main__":
 POOL = """
 import dataclasses, multiprocessing, os, signal, time
 import zlayer_consensus as zc
+from zlayer_consensus.contrib import replicated
 
 @dataclasses.dataclass
-class Workers(zc.Replicated):
-    @zc.command
+class Workers(replicated.Replicated):
+    @replicated.command
     def start(self) -> None:
         self.work.enqueue()
 
-    @zc.task
+    @replicated.task
     @staticmethod
     def work() -> None:
         forking, codes = multiprocessing.get_context("fork"), []

@@ -15,7 +15,7 @@ from tests.kits.real_nodes.local_cluster import LocalCluster, LocalNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment, free_ports
 from zlayer_consensus.cli import program
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib.kv import KeyValueClient
 
 JSON = {"Content-Type": "application/json"}
 

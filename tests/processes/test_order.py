@@ -13,21 +13,22 @@ from twisted.web.server import NOT_DONE_YET
 
 import zlayer_consensus as zc
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from zlayer_consensus.contrib import replicated
 
 CALLS = 8000
 JSON = {"Content-Type": "application/json"}
 
 
 @dataclass
-class Notes(zc.Replicated):
+class Notes(replicated.Replicated):
     numbers: list[int] = field(default_factory=list)
 
-    @zc.command
+    @replicated.command
     def note(self, number: int) -> int:
         self.numbers.append(number)
         return len(self.numbers)
 
-    @zc.query
+    @replicated.query
     def notes(self) -> list[int]:
         return list(self.numbers)
 

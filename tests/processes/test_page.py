@@ -10,8 +10,8 @@ import pytest
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
-from zlayer_consensus import blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
+from zlayer_consensus.contrib.kv import blocking
 
 
 @pytest.mark.slow

@@ -32,7 +32,8 @@ from tests.kits.network.proxies import HAPROXY, NGINX, NGINX_MAIN
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import free_ports
 from zlayer_consensus.client import ApplicationClient, ClusterClient
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.kv import KeyValueClient
 from zlayer_consensus.storage import BackupFile
 from zlayer_consensus.tls import ClientTls
 
@@ -42,18 +43,18 @@ TOKEN = "a-token-for-the-proxies"
 
 
 @dataclass
-class Counter(zc.Replicated):
+class Counter(replicated.Replicated):
     value: int = 0
 
-    @zc.command
+    @replicated.command
     def add(self) -> None:
         self.value += 1
 
-    @zc.query
+    @replicated.query
     def plus(self, number: int) -> int:
         return self.value + number
 
-    @zc.command
+    @replicated.command
     def add_slowly(self) -> None:
         time.sleep(0.05)
         self.value += 1

@@ -13,7 +13,7 @@ import pytest
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib.kv import KeyValueClient
 
 TOKEN = "correct-horse-battery-staple"
 WRONG = "wrong-horse-battery-staple"

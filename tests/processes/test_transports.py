@@ -11,7 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib.kv import KeyValueClient
 
 VALUE = bytes(500_000)
 

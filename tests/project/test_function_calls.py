@@ -26,10 +26,12 @@ from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.iweb import IAgent
 
 import zlayer_consensus
+from tests.contrib.kits.applications.payments import InDatabase, InFields
 from tests.kits.applications import settings
-from tests.kits.applications.payments import InDatabase, InFields
-from zlayer_consensus import Application, Replicated, command, kv, query
+from zlayer_consensus import Application
 from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.replicated import Replicated, command, query
 from zlayer_consensus.testing import Cluster
 
 PYTHON = 3, 11

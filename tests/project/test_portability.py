@@ -15,7 +15,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import ROOT
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.kv import KeyValueClient
+from zlayer_consensus.contrib.kv import KeyValueClient
 
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 

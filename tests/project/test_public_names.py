@@ -17,8 +17,9 @@ from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
 from tests.kits.examples import example
-from zlayer_consensus import blocking, kv, testing
+from zlayer_consensus import blocking, testing
 from zlayer_consensus._util.functions import with_fields_of
+from zlayer_consensus.contrib import kv, replicated
 
 from ._public_names import is_provisional, public_names, statuses
 
@@ -93,11 +94,11 @@ def test_listed_members_exist_and_are_provisional() -> None:
 
 
 def test_applications_and_programs_without_twisted_have_no_stable_name() -> None:
-    packages = tuple(f"{zc.__name__}.{each}" for each in ("kv", "replicated", "sqlite", "aio", "blocking"))
+    packages = tuple(f"{zc.__name__}.{each}" for each in ("contrib", "aio", "blocking"))
     for module, names in public_names().items():
         for name, value in names.items():
             origin = str(getattr(value, "__module__", ""))
-            if module in packages or origin.startswith(packages):
+            if module.startswith(packages) or origin.startswith(packages):
                 assert is_provisional(value), f"{module}.{name}"
 
 
@@ -122,10 +123,12 @@ def test_errors_that_stable_callables_raise_are_stable() -> None:
 
 def test_stable_callables_and_those_of_clients_and_applications_describe_each_argument() -> None:
     callables = dict(stable_callables())
-    for package in ("aio", "blocking", "client", "kv", "replicated", "sqlite", "status", "tls"):
-        for name, value in public_names()[f"{zc.__name__}.{package}"].items():
-            callables.update(callables_of(f"{package}.{name}", value))
-    for name in ("Calls", "MemberCalls", "Leadership", "Replicated", "command", "query", "run", "run_from_environment"):
+    packages = tuple(f"{zc.__name__}.{each}" for each in ("aio", "blocking", "client", "contrib", "status", "tls"))
+    for module, names in public_names().items():
+        if module.startswith(packages):
+            for name, value in names.items():
+                callables.update(callables_of(f"{module}.{name}", value))
+    for name in ("Calls", "MemberCalls", "Leadership", "run", "run_from_environment"):
         callables.update(callables_of(name, getattr(zc, name)))
 
     found = callables.items()
@@ -141,7 +144,7 @@ MAIN: dict[str, Any] = {
     "declare_raft_types": zc.declare_raft_types,
     "Application": zc.Application,
     "node_service": zc.node_service,
-    "Replicated": zc.Replicated,
+    "Replicated": replicated.Replicated,
     "blocking.ApplicationClient": blocking.ApplicationClient,
     "KeyValueClient": kv.KeyValueClient,
     "Cluster": testing.Cluster,
@@ -163,7 +166,7 @@ def test_example_of_a_main_callable_runs(name: str, monkeypatch: pytest.MonkeyPa
     vars(module).update(Cluster=testing.Cluster, stock=example("stock"))
     monkeypatch.setitem(sys.modules, module.__name__, module)
     monkeypatch.chdir(tmp_path)
-    run_example(zc.Replicated, vars(module))
+    run_example(replicated.Replicated, vars(module))
     run_example(MAIN[name], vars(module))
     if main := vars(module).get("main"):
         reactor, results = MemoryReactorClock(), list[object]()

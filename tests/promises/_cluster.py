@@ -16,7 +16,7 @@ from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
 import zlayer_consensus as zc
-from tests.kits.simulated_nodes.classes import TimedExecutor, TimedWorker
+from tests.contrib.kits.simulated_nodes.classes import TimedExecutor, TimedWorker
 from tests.kits.simulated_nodes.node_cluster import START_OF_TIME
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.node import InitialMember

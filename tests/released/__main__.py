@@ -19,8 +19,8 @@ from tests.kits.system import free_ports
 from zlayer_consensus import Application, CallFailed, ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.kv import KeyValueClient
-from zlayer_consensus.kv._commands import encode
+from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.contrib.kv._commands import encode
 from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
 from zlayer_consensus.network._stream import _frames as frames

@@ -12,7 +12,8 @@ from twisted.internet.task import deferLater
 
 from tests.kits.network.relay import Relay
 from tests.kits.system import free_ports
-from zlayer_consensus import ConsensusError, InitialMember, kv, node_service
+from zlayer_consensus import ConsensusError, InitialMember, node_service
+from zlayer_consensus.contrib import kv
 
 from ._cases import as_text
 

@@ -18,7 +18,8 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.applications.alarms import next_alarm, ring, set_alarm
 from tests.kits.applications.baskets import TYPES, Add, Basket, change
 from tests.kits.applications.functions import function_application
-from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership, kv
+from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership
+from zlayer_consensus.contrib import kv
 from zlayer_consensus.errors import (
     ConsensusError,
     DeadlineExceeded,

@@ -13,9 +13,9 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from tests.kits.web.hosts import client_resource
+from zlayer_consensus.contrib.kv import APPLICATION, KeyValueMachine
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.kv import APPLICATION, KeyValueMachine
 from zlayer_consensus.storage import MemStateMachine
 
 

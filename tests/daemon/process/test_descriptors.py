@@ -26,9 +26,9 @@ from tests.kits.storage.log_store import entry
 from tests.kits.system import TWISTD
 from tests.kits.web.site import SiteTestCase
 from zlayer_consensus._adapters.reactor import private_reactor
+from zlayer_consensus.contrib.kv import KeyValueClient
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
-from zlayer_consensus.kv import KeyValueClient
 from zlayer_consensus.network import Envelope, HttpNetwork
 from zlayer_consensus.raft import HeartbeatRequest, LogWrite, RunId
 from zlayer_consensus.storage import FileLogStore, RealFileSystem

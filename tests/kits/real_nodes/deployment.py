@@ -24,7 +24,7 @@ CALLS = 20
 NODE = """
 import sys
 import zlayer_consensus as zc
-from zlayer_consensus import kv
+from zlayer_consensus.contrib import kv
 from board import Board
 from jobs import Jobs
 from seats import Seats

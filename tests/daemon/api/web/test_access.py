@@ -18,11 +18,11 @@ from tests.kits.web.access import ALL, JSON, AccessTestCase, Page
 from tests.kits.web.heads import head_for
 from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._access.rights import Principal, Right
+from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.daemon import _api as api
 from zlayer_consensus.daemon._api._host import RESERVED
 from zlayer_consensus.daemon._api._web._routes import routes_of
 from zlayer_consensus.errors import ConfigError
-from zlayer_consensus.kv import APPLICATION
 
 
 class ClusterIdTests(AccessTestCase):

@@ -9,7 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.web.access import Page
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
-from zlayer_consensus.kv import APPLICATION
+from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.raft import ChangeAddress
 
 

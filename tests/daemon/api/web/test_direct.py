@@ -25,10 +25,10 @@ from tests.kits.web.hosts import client_resource
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
+from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, Overloaded
-from zlayer_consensus.kv import APPLICATION
 
 HOST = b"Host: localhost"
 TOKEN = "reader-token-1234567890"

@@ -20,11 +20,11 @@ from tests.kits.web.hosts import client_resource
 from tests.kits.web.site import ClosingTransport
 from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
 from zlayer_consensus._http import Policy, Route
+from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._api._mount import MountedResource
 from zlayer_consensus.daemon._api._web._errors import ErrorResponses
 from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.kv import APPLICATION
 
 
 class RouteTestCase(AccessTestCase):

@@ -1,0 +1,54 @@
+"""What a state in SQLite adds to the ``zconsensus`` command.
+
+- ``_backups``: converts between backups and ordinary SQLite files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+from ....._seam import CliPlugin, ListedCommand
+
+if TYPE_CHECKING:
+    from ....._seam import EntryFormat, Importer
+
+__all__ = ["Databases"]
+
+
+class Databases(CliPlugin):
+    """The plugin of classes whose state is a database."""
+
+    commands = {
+        "Operate a cluster": [
+            ListedCommand(
+                "export",
+                "contrib.replicated.sqlite._cli._backups",
+                "Write the database in a backup to an SQLite file.",
+                before="log",
+            ),
+        ],
+    }
+
+    def entry_format(self, state_kind: str, with_changes: bool) -> EntryFormat | None:
+        """Show the entries of a class whose state is a database."""
+        if state_kind != "sqlite":
+            return None
+
+        from ... import EvaluatedEntries
+
+        return EvaluatedEntries(_describe_changes, with_changes)
+
+    def importer(self, path: str) -> Importer | None:
+        """Accept an ordinary SQLite file."""
+        from ._backups import backup_of_database, is_database
+
+        if is_database(path):
+            return backup_of_database
+        return None
+
+
+def _describe_changes(changes: bytes) -> Iterable[str]:
+    from .._changes import describe_changes  # it is slow to import, and only --changes needs it
+
+    return describe_changes(changes)
