@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from tests.contrib.kits.real_nodes.deployment import ContribDeployment
 from tests.kits.examples import example
 from tests.kits.real_nodes.deployment import TIMEOUT, Deployment, request, wait_for
 from tests.kits.threads import in_thread
@@ -33,7 +34,7 @@ def cleanup() -> Iterator[ExitStack]:
 
 @pytest.fixture
 def deployment(tmp_path: Path, cleanup: ExitStack) -> Deployment:
-    return Deployment(tmp_path, cleanup)
+    return ContribDeployment(tmp_path, cleanup)
 
 
 def test_invoice_scripts_issue_unique_numbers_despite_leader_failure(deployment: Deployment) -> None:

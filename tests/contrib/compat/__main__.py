@@ -21,8 +21,9 @@ from functools import partial
 from http.client import HTTPException
 from pathlib import Path
 
+from tests.contrib.kits.real_nodes.clusters import Store
 from tests.kits.real_nodes import postgresql
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster
 
 from . import _control_plane, _etcdctl, _kubernetes, _page, _patroni
 from ._environment import Failed, install
@@ -44,7 +45,7 @@ def run_patroni(directory: Path, etcd: bool) -> str:
     else:
         rights = {"READ": '["/service/"]', "WRITE": '["/service/"]', "ADMINISTER": "false"}
         variables = {f"ZCONSENSUS_CLIENTS__DEMO__{name}": value for name, value in rights.items()}
-        store = ZLayer(str(home), encrypted=True, client_tls=True, token=secrets.token_hex(32), variables=variables)
+        store = Store(str(home), encrypted=True, client_tls=True, token=secrets.token_hex(32), variables=variables)
     with store:
         store.wait_ready()
         return _patroni.Scenario(store, home / "server" / "server" / "authority.pem", "demo", directory).run()
@@ -92,7 +93,7 @@ def run_together(names: list[str], directory: Path, etcd: bool) -> bool:
     parts = {name: TOGETHER[name] for name in names if name in TOGETHER}
     with ExitStack() as stack:
         if suites := [name for name in names if name in SUITES]:
-            store = stack.enter_context((Etcd if etcd else ZLayer)(str(directory / "store")))
+            store = stack.enter_context((Etcd if etcd else Store)(str(directory / "store")))
             store.wait_ready()
             # Each suite knows one address. They take different ones, so that the leader and followers serve some.
             for number, name in enumerate(suites):

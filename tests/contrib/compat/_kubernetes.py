@@ -18,7 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster, ZLayer
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster
 from zlayer_consensus.tls import CertificateAuthority
 
 from ._control_plane import EVENT_SECONDS, ControlPlane, Object, Refused
@@ -319,7 +320,7 @@ def start_store(directory: Path, etcd: bool) -> tuple[HttpCluster, list[str]]:
         client = {"CERTIFICATE": "kubernetes", "READ": '[""]', "WRITE": '[""]'}
         variables = {f"ZCONSENSUS_CLIENTS__KUBERNETES__{name}": value for name, value in client.items()}
         variables["ZCONSENSUS_TLS__CLIENT__AUTHORITY"] = f"{folder}/authority.pem"
-        store = ZLayer(str(directory / "store"), encrypted=True, client_tls=True, variables=variables)
+        store = Store(str(directory / "store"), encrypted=True, client_tls=True, variables=variables)
     authority = directory / "store" / "server" / "server" / "authority.pem"
     store.tls = ssl.create_default_context(cafile=authority)
     store.tls.load_cert_chain(f"{folder}/certificate.pem", f"{folder}/key.pem")

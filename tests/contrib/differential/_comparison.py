@@ -11,7 +11,8 @@ from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, Final, NamedTuple
 
-from tests.kits.real_nodes.clusters import Etcd, ZLayer
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd
 from zlayer_consensus.contrib.kv._model import MIN_TTL
 
 from ._grpc import GrpcConnection
@@ -255,7 +256,7 @@ def _first_difference(where: str, expected: Any, found: Any) -> tuple[str, Any, 
 @contextmanager
 def comparison(directory: str, seed: int, *, grpc: bool = False) -> Iterator[Comparison]:
     """Start one etcd and one node with their data in ``directory``, and stop them afterwards."""
-    with ZLayer(os.path.join(directory, "ours"), 1) as ours:
+    with Store(os.path.join(directory, "ours"), 1) as ours:
         ours.wait_ready()  # otherwise etcd may pick the same ports
         with Etcd(os.path.join(directory, "etcd"), 1) as etcd:
             etcd.wait_ready()

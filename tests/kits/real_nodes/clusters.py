@@ -15,6 +15,7 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Any, Self, TypeVar
 
 from tests import ROOT
+from tests.kits.applications import keys
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus.tls import CertificateAuthority
@@ -93,6 +94,11 @@ class ZLayer(HttpCluster):
     :param variables: further settings, as environment variables.
     """
 
+    application = keys.NAME
+    """What the nodes run, unless the constructor is given another application."""
+    keys_path = b"/v1/keys"
+    """Where that application serves keys."""
+
     def __init__(
         self,
         directory: str,
@@ -101,7 +107,7 @@ class ZLayer(HttpCluster):
         source: str | None = None,
         raft: Mapping[str, Any] | None = None,
         storage: Mapping[str, Any] | None = None,
-        application: str = "kv",
+        application: str = "",
         encrypted: bool = False,
         client_tls: bool = False,
         transport: str = "",
@@ -123,7 +129,7 @@ class ZLayer(HttpCluster):
             None,
             raft=raft,
             storage=storage,
-            application=application,
+            application=application or self.application,
             token=token,
             encrypted=encrypted,
             environment=environment,
@@ -163,10 +169,11 @@ class ZLayer(HttpCluster):
         return wait_for(leading)[0]
 
     def put(self, key: bytes, value: bytes) -> bytes:
-        return b"PUT /v1/kv/%b HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n%b" % (key, len(value), value)
+        head = b"PUT %b/%b HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: %d\r\n\r\n"
+        return head % (self.keys_path, key, len(value)) + value
 
     def get(self, key: bytes) -> bytes:
-        return b"GET /v1/kv/%b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % key
+        return b"GET %b/%b HTTP/1.1\r\nHost: 127.0.0.1\r\n\r\n" % (self.keys_path, key)
 
     def stop(self) -> None:
         self.processes.stop()

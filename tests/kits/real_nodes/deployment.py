@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import threading
@@ -21,17 +20,6 @@ from tests.kits.system import child_environment, free_ports
 TIMEOUT = 120.0
 CALLS = 20
 """How many calls of each thread have to succeed before the leader is killed, and how many afterwards."""
-NODE = """
-import sys
-import zlayer_consensus as zc
-from zlayer_consensus.contrib import kv
-from board import Board
-from jobs import Jobs
-from seats import Seats
-members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-known = {"kv": kv.APPLICATION, "jobs": Jobs, "seats": Seats, "board": Board}
-zc.run(int(sys.argv[1]), members, f"node{sys.argv[1]}", known[sys.argv[2]])
-"""
 
 
 def request(port: int, method: str = "GET", path: str = "/", sent: object = None) -> tuple[int, Any]:
@@ -63,11 +51,14 @@ class Deployment:
         ports = free_ports(9)
         self._peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
-        programs = {name: path.read_text(encoding="utf-8") for name, path in PROGRAMS.items()}
-        shutil.copy(PROGRAMS["board.py"].with_suffix(".html"), directory)
-        for name, text in {**programs, "node.py": NODE}.items():
-            moved = text.replace("7000 + n", f"{ports[:3]}[n - 1]").replace("8000 + n", f"{ports[3:6]}[n - 1]")
-            (directory / name).write_text(moved, encoding="utf-8")
+        for name, path in PROGRAMS.items():
+            self.add_program(name, path.read_text(encoding="utf-8"))
+
+    def add_program(self, name: str, text: str) -> None:
+        """Write a program into the directory, with the deployment's ports in place of those of the examples."""
+        text = text.replace("7000 + n", f"{self._peer_ports}[n - 1]")
+        text = text.replace("8000 + n", f"{self.client_ports}[n - 1]")
+        (self._directory / name).write_text(text, encoding="utf-8")
 
     def run(self, *arguments: object, stdout: int | None = None, **variables: str) -> subprocess.Popen[str]:
         variables["ZCONSENSUS_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in self.client_ports)

@@ -20,6 +20,7 @@ from twisted.internet.task import deferLater
 from twisted.web.client import Agent, HTTPConnectionPool
 from twisted.web.http_headers import Headers
 
+from tests.kits.applications import keys
 from tests.kits.applications.counter import COUNTER
 from tests.kits.system import TWISTD, ClusterFailed, child_environment, free_ports, last_log_line
 from zlayer_consensus.client import ApplicationClient, ClusterClient
@@ -81,7 +82,7 @@ class LocalCluster:
         *,
         raft: Mapping[str, Any] | None = None,
         storage: Mapping[str, Any] | None = None,
-        application: str = "kv",
+        application: str = keys.NAME,
         token: str = "",
         encrypted: bool = True,
         environment: Mapping[str, str] | None = None,

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from subprocess import Popen
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.forked_cluster import ForkedNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.system import TWISTD, child_environment, free_ports
@@ -32,7 +33,7 @@ class Node:
         self.write(node_id)
 
     def write(
-        self, node_id: int, extra: str = "", application: str = "kv", data_dir: str = "data", others: str = ""
+        self, node_id: int, extra: str = "", application: str = keys.NAME, data_dir: str = "data", others: str = ""
     ) -> None:
         """Writes the configuration file."""
         (self.directory / "node.toml").write_text(

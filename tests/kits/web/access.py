@@ -13,7 +13,6 @@ from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.kits.examples import example
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import PLAIN, client_resource, host_of
 from zlayer_consensus._access.rights import Principal, Right
@@ -77,9 +76,6 @@ class AccessTestCase(SynchronousTestCase):
         return status
 
 
-NOTES, Notes = example("notes").notes, example("notes").Notes
-
-
 class HostTestCase(AccessTestCase):
     def start(self, application: zc.Application, **settings: Any) -> None:
         self.add("writer", read=ALL, write=ALL)
@@ -96,7 +92,7 @@ class HostTestCase(AccessTestCase):
         self.http: Any = StubTreq(_resource.client_resource(self.host))
 
     def start_with(self, setup: Callable[[zc.Host], None]) -> None:
-        self.start(NOTES.replace(setup=setup))
+        self.start(self.application.replace(setup=setup))
 
     def send(self, method: str, path: str, name: str = "writer", body: bytes = b"") -> tuple[int, bytes]:
         headers = {"Authorization": f"Bearer {self.token(name)}", "Content-Type": JSON}

@@ -41,6 +41,7 @@ class HostileClientTests(SynchronousTestCase):
         resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 4 * WATCHES), hard))
         self.addCleanup(resource.setrlimit, resource.RLIMIT_NOFILE, (soft, hard))
         self.node = Node(self.enterContext(tempfile.TemporaryDirectory()) + "/node")
+        self.node.write(1, application="kv")
         self.sockets = self.enterContext(ExitStack())
 
     def send(self, data: bytes) -> socket.socket:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.contrib.kits.real_nodes.deployment import ContribDeployment
 from tests.kits.examples import example
 from tests.kits.real_nodes.deployment import TIMEOUT, Deployment, wait_for
 from zlayer_consensus import blocking
@@ -34,7 +35,7 @@ with open("starts", "a") as starts:
 @pytest.fixture
 def deployment(tmp_path: Path) -> Iterator[Deployment]:
     with ExitStack() as cleanup:
-        yield Deployment(tmp_path, cleanup)
+        yield ContribDeployment(tmp_path, cleanup)
 
 
 def client_of(deployment: Deployment, kind: Any) -> Any:
