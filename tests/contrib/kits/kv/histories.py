@@ -1,4 +1,4 @@
-"""The histories of ``tests.kits.linearizability``, and those of the key-value store as a further kind."""
+"""The histories of the key-value store, as a further kind beside those of ``tests.kits.histories``."""
 
 from __future__ import annotations
 
@@ -6,27 +6,11 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
-from tests.kits.linearizability import Choose, Do, PlainStore, StringRegister, choose_register, choose_string, orders
+from tests.kits.histories import Kind
+from tests.kits.linearizability import Choose, Do, orders
 from zlayer_consensus.contrib.kv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
 from zlayer_consensus.contrib.kv._simulation._versioned import VersionedRegister
-from zlayer_consensus.testing.linearizability import CasRegister, Model, Operation
-
-KINDS = ("register", "string", "versioned")
-
-
-def distort(rng: random.Random, operations: list[Operation]) -> None:
-    """Corrupt one operation: give it the result of another, a revision that is off by one, or a different time."""
-    completed = [each for each in operations if not each.unknown]
-    each = rng.choice(completed)
-    others = [other for other in completed if other.function == each.function]
-    if rng.random() < 0.7:
-        each.result = rng.choice(others).result
-        if isinstance(each.result, PutResult) and rng.random() < 0.5:
-            each.result = PutResult(each.result.revision + rng.choice([-1, 1]), each.result.create_revision, 1)
-    else:
-        shift = rng.choice([-4, 4])
-        each.call_time += shift
-        each.return_time += shift
+from zlayer_consensus.testing.linearizability import Model, Operation
 
 
 class RevisionStore:
@@ -72,32 +56,6 @@ def choose_versioned(rng: random.Random, number: int) -> tuple[str, Any]:
         expected = rng.randrange(max(1, number - 3), number + 2) if rng.random() < 0.8 else 0
     arguments: dict[str, Any] = {"get": None, "delete": None, "put": value, "append": value}
     return function, arguments.get(function, (expected, value))
-
-
-def brute_force(operations: Sequence[Operation], kind: str, start: Any = None) -> bool:
-    """Return whether any order explains all results. This shares no logic with the real checker."""
-    explain = {"register": _explain_plain, "string": _explain_plain, "versioned": _explain_versioned}[kind]
-    first = {"register": None, "string": "", "versioned": (None, 0, 0, 0, 0)}[kind] if start is None else start
-    highest = 1 + len(operations) + max([_shown_revision(each) for each in operations], default=0)
-    return any(explain(order, 0, first, highest) for order in orders(operations))
-
-
-def _explain_plain(order: list[Operation], at: int, value: Any, highest: int) -> bool:
-    if at == len(order):
-        return True
-    each = order[at]
-    function, argument = each.function, each.argument
-    if function in ("read", "get"):
-        if not each.unknown and each.result != value:
-            return False
-    elif function == "cas":
-        if not each.unknown and (value == argument[0]) != each.result:
-            return False
-        if value == argument[0]:
-            value = argument[1]
-    else:
-        value = value + argument if function == "append" else argument
-    return _explain_plain(order, at + 1, value, highest)
 
 
 def _shown_revision(each: Operation) -> int:
@@ -155,10 +113,27 @@ class OneKey(VersionedRegister):
         return None
 
 
-def setting(kind: str, *, values: int = 0) -> tuple[Do, Choose, Model]:
-    """Return a store's operation function, a generator of operations, and the store's model."""
-    if kind == "register":
-        return PlainStore(None).do, choose_register(values), CasRegister()
-    if kind == "string":
-        return PlainStore("").do, choose_string, StringRegister()
-    return RevisionStore().do, choose_versioned, OneKey()
+class _Versioned(Kind):
+    name = "versioned"
+
+    def setting(self, *, values: int = 0) -> tuple[Do, Choose, Model]:
+        return RevisionStore().do, choose_versioned, OneKey()
+
+    def brute_force(self, operations: Sequence[Operation], state: Any = None) -> bool:
+        value, version, create, mod = OneKey.initial if state is None else state
+        first = (value, create, mod if version else 0, version, mod)
+        highest = 1 + len(operations) + max([_shown_revision(each) for each in operations], default=0)
+        return any(_explain_versioned(order, 0, first, highest) for order in orders(operations))
+
+    def model_across_keys(self) -> Model:
+        return VersionedRegister()
+
+    def wrong_result(self, rng: random.Random, others: list[Operation]) -> Any:
+        """Return the result of another operation, perhaps with a revision that is off by one."""
+        result = super().wrong_result(rng, others)
+        if isinstance(result, PutResult) and rng.random() < 0.5:
+            return PutResult(result.revision + rng.choice([-1, 1]), result.create_revision, 1)
+        return result
+
+
+VERSIONED = _Versioned()

@@ -7,7 +7,7 @@ from typing import Any
 
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.testing._histories import INFINITY
+from tests.kits.histories import INFINITY
 from zlayer_consensus.contrib.kv import DeleteResult, KeyValue, PutResult, RangeResult
 from zlayer_consensus.contrib.kv._simulation._versioned import VersionedRegister
 from zlayer_consensus.testing.linearizability import Operation, Outcome, check
