@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from unittest import TestCase
 
+from tests.kits.raft.core_cluster import member
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, elected_cluster, numbers, voters
-from zlayer_consensus.raft import Role, SteppedDown
+from zlayer_consensus.raft import AddLearner, Role, SteppedDown
 
 
 class PreferenceTests(TestCase):
@@ -65,6 +66,45 @@ class PreferenceTests(TestCase):
         self.leader.change("remove", voters(2, 3))
         self.cluster.advance(0.5)
         self.assertEqual(self.cluster.leader().id, 3)
+
+
+class MembershipTests(TestCase):
+    """Members that differ must not become the majority, because their state would then count as the right one."""
+
+    def test_learner_that_differs_gets_a_vote_only_once_it_agrees(self) -> None:
+        cluster, leader = elected_cluster(3, 4)
+        leader.core.states_differ(frozenset({4}))
+        leader.change("early", voters(1, 2, 3, 4))
+        self.assertIn("while its state differs", str(leader.refused["early"]))
+
+        leader.core.states_differ(frozenset())
+        leader.change("later", voters(1, 2, 3, 4))
+        cluster.settle()
+        self.assertIn("later", leader.done)
+
+    def test_learner_that_differs_is_not_promoted_automatically(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.add_blank(4)
+        leader.core.states_differ(frozenset({4}))
+        leader.change("add", AddLearner(member(4), auto_promote=True))
+        cluster.advance(2)
+        self.assertEqual(leader.core.membership.voters, {1, 2, 3})
+
+        leader.core.states_differ(frozenset())
+        cluster.advance(2)
+        self.assertEqual(leader.core.membership.voters, {1, 2, 3, 4})
+
+    def test_voters_of_which_a_majority_differs_need_force(self) -> None:
+        cluster, leader = elected_cluster(5)
+        leader.core.states_differ(frozenset({4, 5}))
+        leader.change("three", voters(1, 4, 5))
+        self.assertIn("node 4, 5 differs", str(leader.refused["three"]))
+
+        leader.change("four", voters(1, 2, 4, 5))
+        cluster.settle()
+        leader.change("forced", voters(1, 4, 5, force=True))
+        cluster.settle()
+        self.assertLessEqual({"four", "forced"}, set(leader.done))
 
 
 class StandingAsideTests(TestCase):

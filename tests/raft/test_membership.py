@@ -138,6 +138,15 @@ class RefusedChangeTests(TestCase):
         cluster.settle()
         self.assertIn("promote", leader.done)
 
+    def test_learner_that_lacks_only_the_large_entries_that_fit_into_the_window_is_promoted(self) -> None:
+        """Under steady writes on a distant link, a learner that keeps pace always lacks these."""
+        cluster, leader = elected_cluster(1, 2)
+        leader.propose(*[bytes(900_000)] * cluster.config.max_inflight_appends)
+        leader.sync()
+        leader.change("promote", voters(1, 2))
+        cluster.settle()
+        self.assertIn("promote", leader.done)
+
     def test_learner_that_lacks_large_entries_from_before_the_start_of_the_leader_is_not_promoted(self) -> None:
         cluster, leader = elected_cluster(1)
         leader.write(*[bytes(100_000)] * 200)
