@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
+from tests.kits.applications.functions import function_application
 from tests.kits.applications.order_book import Buy, Restock, Shop, shop_with
 from zlayer_consensus.errors import CommandRefused, MembershipRefused, OutcomeUnknown
 from zlayer_consensus.testing import Cluster
@@ -165,6 +166,46 @@ class TestLostDisk:
         cluster.advance(2)
         assert cluster.propose(APPLE) == 1
         assert "data directory is empty" in cluster.at(node_id).status().not_ready
+
+    @pytest.mark.slow
+    def test_client_goes_on_to_another_node_if_the_first_has_lost_its_disk(self, cluster: Cluster) -> None:
+        cluster.crash(1, lose_disk=True)
+        cluster.restart(1)
+        cluster.advance(10)
+        assert cluster.client().propose(APPLE) == 1
+
+    def test_stale_read_is_not_made_at_a_blank_node_while_there_is_no_leader(self, cluster: Cluster) -> None:
+        cluster.transfer_leadership(1)
+        cluster.propose(APPLE)
+        cluster.advance(1)
+        cluster.crash(1, lose_disk=True)
+        cluster.restart(1)
+        assert cluster.read_state(apples, stale=True) == 1
+
+    @pytest.mark.slow
+    def test_new_cluster_does_not_lose_the_result_of_a_call_with_the_same_session(self) -> None:
+        with Cluster(shop_with(), 1) as cluster:
+            cluster.lose_next_result()
+            with pytest.raises(OutcomeUnknown):
+                cluster.client().propose(APPLE, timeout=1)
+            cluster.crash(1, lose_disk=True)
+            cluster.restart(1)
+            cluster.wait_for_leader()
+            assert cluster.client().propose(APPLE, timeout=1) == 1
+
+    def test_commands_of_a_new_cluster_are_examined_although_they_have_the_same_indexes(self) -> None:
+        def count_and_refuse(counts: list[int], number: int) -> None:
+            counts.append(number)
+            if number < 0:
+                raise zc.DomainError("negative")
+
+        cluster: Cluster = Cluster(function_application([], count_and_refuse), 1)
+        with cluster:
+            cluster.propose(1)
+            cluster.crash(1, lose_disk=True)
+            cluster.restart(1)
+            with pytest.raises(AssertionError, match="and was then refused"):
+                cluster.propose(-1)
 
     def test_nodes_that_have_all_lost_their_disks_start_an_empty_cluster(self) -> None:
         with Cluster(shop_with(), 1) as cluster:

@@ -224,6 +224,15 @@ class TestReaders:
             cluster.crash(follower)
 
 
+def test_difference_is_not_blamed_on_a_command_if_an_earlier_one_was_not_examined() -> None:
+    cluster: Cluster = Cluster(function_application([], list.append))
+    with pytest.raises(AssertionError, match="differ after 'text', or since an earlier point"), cluster:
+        for number in range(21):
+            cluster.propose(number)
+        cluster.read_state(lambda numbers: numbers.append(-1))
+        cluster.propose("text")
+
+
 class TestSnapshots:
     def test_attribute_that_is_no_field_fails_at_its_command(self) -> None:
         text = failure_of(shop_with(note=lambda shop, order: setattr(shop, "newest", order.customer)))

@@ -8,6 +8,10 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from ..errors import CommandRefused, DomainError, OutcomeUnknown
+from ..node import ConsensusNode
+
+_ClientCall = tuple[bytes, int, int]
+"""The id of a cluster, a session and a sequence. Nodes that have all lost their disks start their sessions anew."""
 
 
 class LostResults:
@@ -16,19 +20,20 @@ class LostResults:
     def __init__(self) -> None:
         self.pending = 0
         """How many results are still to be lost."""
-        self._of_clients: set[tuple[int, int]] = set()
-        """The session and the sequence of each client's call whose result was lost."""
+        self._of_clients: set[_ClientCall] = set()
+        """Each client's call whose result was lost."""
 
-    def proposed(self, outcome: Deferred[Any], client_call: tuple[int, int] | None) -> None:
+    def proposed(self, node: ConsensusNode, outcome: Deferred[Any], in_session: tuple[int, int] | None) -> None:
         """Replace the outcome of a proposal, if it is to be lost.
 
-        :param client_call: the session and the sequence, if a client has sent the command in a session. A client
+        :param in_session: the session and the sequence, if a client has sent the command in a session. A client
             repeats its call until its timeout, so the result is withheld from every attempt.
         """
+        client_call = None if in_session is None else (node.cluster_id, *in_session)
         if self.pending or client_call in self._of_clients:
             _ = outcome.addBoth(self._ended, client_call)
 
-    def _ended(self, outcome: object, client_call: tuple[int, int] | None) -> object:
+    def _ended(self, outcome: object, client_call: _ClientCall | None) -> object:
         if not _was_applied(outcome):
             return outcome
 

@@ -30,7 +30,8 @@ def client_site(
     """Return the site of a node, at which anybody may do anything. This calls the application's ``setup``."""
     budget = TimeBudget(clock)
     site = limited_site(Resource(), limits=SiteLimits(), reactor=clock, budget=budget)
-    listener = Listener(node, config, Components(site=site), Clients(), (), clock)
+    own_host, _, _ = node.client_address.rpartition(":")  # a blank node does not find it among the members
+    listener = Listener(node, config, Components(site=site), Clients(), [own_host], clock)
     client_resource(make_host(application, node, budget, listener)).serve_at(site)
     return site
 
