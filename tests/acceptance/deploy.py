@@ -61,10 +61,10 @@ def systemd(image: Image) -> None:
     config = ("--config", "cluster/node-1/node.toml")
     zconsensus(*shlex.split(steps[-2])[1:])
     until(lambda: zconsensus("status", *config))
-    zconsensus("put", "greeting", "hello", *config)
+    zconsensus("kv", "put", "greeting", "hello", *config)
 
     machine.run("systemctl", "kill", "--signal=KILL", "zconsensus")
-    until(lambda: expect(zconsensus("get", "greeting", *config), "hello"))
+    until(lambda: expect(zconsensus("kv", "get", "greeting", *config), "hello"))
 
     before = ssl.get_server_certificate(("10.0.0.1", 8001))
     zconsensus("certs", "cluster", "node-1")
@@ -77,7 +77,7 @@ def systemd(image: Image) -> None:
     machine.run("systemctl", "reboot")
     machine.wait()
     machine = Machine(image, "node-1", 1)
-    until(lambda: expect(zconsensus("get", "greeting", *config), "hello"))
+    until(lambda: expect(zconsensus("kv", "get", "greeting", *config), "hello"))
     until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")

@@ -181,12 +181,12 @@ class DocumentedCommandTests(SynchronousTestCase):
             "command-line",
             "running",
             before=f"""{CLUSTER}
-                zconsensus put greeting hello --config cluster/node-1/node.toml
+                zconsensus kv put greeting hello --config cluster/node-1/node.toml
                 echo logo >logo.png
                 touch constraints.txt zlayer_consensus-{RELEASE}-py3-none-any.whl
             """,
             meanwhile={
-                "zconsensus get greeting --config new": "start_nodes new",
+                "zconsensus kv get greeting --config new": "start_nodes new",
                 "twistd zconsensus --check": "for n in 1 2 3; do ssh root@10.0.0.1$n systemctl stop zconsensus; done",
                 "zconsensus status\n": status,
                 "zconsensus member list": "ssh root@10.0.0.2 systemctl start zconsensus",
@@ -205,7 +205,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             until [[ $(zconsensus doctor) =~ 'member replace' ]]; do sleep 0.1; done
         """
         stop = """
-            for n in 1 2 3 4; do zconsensus put key-$n value; done
+            for n in 1 2 3 4; do zconsensus kv put key-$n value; done
             systemctl stop zconsensus
         """
         damage = r"""
@@ -232,10 +232,10 @@ class DocumentedCommandTests(SynchronousTestCase):
         """Of three nodes, one is lost, and one is damaged. Only the third has the last write in an intact log."""
         disaster = r"""
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
-            zconsensus transfer node-1; zconsensus put colour red; zconsensus snapshot
+            zconsensus transfer node-1; zconsensus kv put colour red; zconsensus snapshot
             ssh root@10.0.0.3 systemctl stop zconsensus
-            for n in 1 2 3 4 5 6; do zconsensus put key-$n value; done
-            zconsensus put colour blue
+            for n in 1 2 3 4 5 6; do zconsensus kv put key-$n value; done
+            zconsensus kv put colour blue
             unset ZCONSENSUS_CONFIG
         """
         damage = r"""

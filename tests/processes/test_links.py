@@ -32,8 +32,8 @@ class LinkTests(SynchronousTestCase):
             ssh 10.0.0.2 ip link set eth0 gso_max_segs 1
             head -c 3000 /dev/zero >value
             zconsensus doctor --timeout 3
-            ssh 10.0.0.2 'zconsensus put k - --timeout 1 --endpoints 10.0.0.2:8001 <value'
-            zconsensus put k - --timeout 60 <value && echo written
+            ssh 10.0.0.2 'zconsensus kv put k - --timeout 1 --endpoints 10.0.0.2:8001 <value'
+            zconsensus kv put k - --timeout 60 <value && echo written
             ssh 10.0.0.2 cat /var/lib/log
         """)
         self.assertIn("cannot complete a write of 16 KiB", printed)

@@ -15,16 +15,22 @@ if TYPE_CHECKING:
 
 
 class ListedCommand(NamedTuple):
-    """A line of ``zconsensus --help``.
+    """A command, and its line in the help.
 
     :param module: the module that defines ``NAME_command``, without ``zlayer_consensus.`` in front.
-    :param before: the command of the same section that it is listed before. By default, it goes to the end.
     """
 
     name: str
     module: str
     summary: str
-    before: str = ""
+
+
+class CommandGroup(NamedTuple):
+    """The commands of an application, which are called as ``zconsensus NAME COMMAND``."""
+
+    name: str
+    summary: str
+    commands: Sequence[ListedCommand]
 
 
 class ClusterView(Protocol):
@@ -60,8 +66,8 @@ class CliPlugin:
     Many commands load them, so a method imports what it needs only when it is called.
     """
 
-    commands: ClassVar[Mapping[str, Sequence[ListedCommand]]] = {}
-    """Further commands, by the title of their section in the help."""
+    group: ClassVar[CommandGroup | None] = None
+    """The application's own commands."""
 
     def findings(self, cluster: ClusterView, *, of_setup: bool) -> Iterable[Finding]:
         """Return what ``status`` and ``doctor`` report about a cluster.
@@ -80,6 +86,10 @@ class CliPlugin:
         :param application: its name, as in ``node.application``. With None, the decoder is only tried.
         """
         return None
+
+    def json_fields(self, kind: type, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the fields of a decoded command or result as the log tool prints them in JSON."""
+        return fields
 
     def importer(self, path: str) -> Importer | None:
         """Return how ``restore`` converts a file that is no backup, if this plugin recognizes the file."""

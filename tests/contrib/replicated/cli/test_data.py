@@ -1,4 +1,4 @@
-"""``zconsensus fields``, ``sql`` and ``timers``, and what other commands show of tasks, against a real node."""
+"""``zconsensus replicated fields``, ``sql`` and ``timers``, and what other commands show of tasks, at a real node."""
 
 from __future__ import annotations
 
@@ -45,10 +45,12 @@ class Operator:
         return [json.loads(line) for line in self(*arguments, "--json").stdout.splitlines()]
 
     def notes(self) -> list[Any]:
-        return [body for (body,) in self.objects("sql", "SELECT body FROM notes ORDER BY body")[0]["rows"]]
+        return [
+            body for (body,) in self.objects("replicated", "sql", "SELECT body FROM notes ORDER BY body")[0]["rows"]
+        ]
 
     def calls(self, *options: object) -> list[Any]:
-        return [each for group in self.objects("timers", *options) for each in group["calls"]]
+        return [each for group in self.objects("replicated", "timers", *options) for each in group["calls"]]
 
 
 @contextmanager
@@ -81,39 +83,43 @@ def depot() -> Iterator[Operator]:
 @pytest.mark.slow
 def test_fields_are_listed_with_their_types_and_sizes(depot: Operator) -> None:
     depot("propose", "take", '{"parcel": {"address": "here"}, "count": 3}')
-    listed = {each.pop("name"): each for each in depot.objects("fields")}
+    listed = {each.pop("name"): each for each in depot.objects("replicated", "fields")}
     assert listed["parcels"] == {"kind": "field", "type": "dict[int, Parcel]", "items": 3, "bytes": 3 * (14 + 8)}
-    assert re.search(r"^last +Parcel \| None +14 bytes$", depot("fields").stdout, re.MULTILINE)
+    assert re.search(r"^last +Parcel \| None +14 bytes$", depot("replicated", "fields").stdout, re.MULTILINE)
 
 
 def test_size_of_one_byte_is_in_the_singular(depot: Operator) -> None:
-    assert re.search(r"^last +Parcel \| None +1 byte$", depot("fields").stdout, re.MULTILINE)
+    assert re.search(r"^last +Parcel \| None +1 byte$", depot("replicated", "fields").stdout, re.MULTILINE)
 
 
 @pytest.mark.slow
 def test_field_or_item_is_printed_in_json_and_found_by_the_key_that_is_printed(depot: Operator) -> None:
     depot("propose", "take", '{"parcel": {"address": "Köln"}, "count": 2}')
     parcel = '{"address": "Köln", "price": "1.10", "size": "s"}'
-    assert depot("fields", "last").stdout == depot("fields", "parcels", 1).stdout == f"{parcel}\n"
-    assert depot("fields", "parcels").stdout == f"0\t{parcel}\n1\t{parcel}\n"
-    assert "\x1b" not in depot("fields", "addresses").stdout
+    assert (
+        depot("replicated", "fields", "last").stdout
+        == depot("replicated", "fields", "parcels", 1).stdout
+        == f"{parcel}\n"
+    )
+    assert depot("replicated", "fields", "parcels").stdout == f"0\t{parcel}\n1\t{parcel}\n"
+    assert "\x1b" not in depot("replicated", "fields", "addresses").stdout
     for name, expected in {
         "addresses": {HOSTILE: 2**70 + 1, "Köln": 1, "": 0},
         "days": {"2027-01-02": "/w=="},
         "queue": {"0": 0, "1": -1},
         "shelves": {'{"load": "Infinity", "row": 1}': {"load": "Infinity", "row": 1}},
     }.items():
-        assert {each["key"]: each["value"] for each in depot.objects("fields", name)} == expected
-        assert {key: json.loads(depot("fields", name, key).stdout) for key in expected} == expected
+        assert {each["key"]: each["value"] for each in depot.objects("replicated", "fields", name)} == expected
+        assert {key: json.loads(depot("replicated", "fields", name, key).stdout) for key in expected} == expected
 
 
 @pytest.mark.slow
 def test_unknown_field_or_key_is_named(depot: Operator) -> None:
-    assert "the fields are: addresses, days" in depot("fields", "nothing", code=19).stderr
+    assert "the fields are: addresses, days" in depot("replicated", "fields", "nothing", code=19).stderr
     for name, key in (("parcels", 7), ("queue", 0), ("queue", "x"), ("queue", "9" * 5000)):
-        assert f"{name} has no item" in depot("fields", name, key, code=19).stderr
-    assert "has no keys" in depot("fields", "last", 1, code=19).stderr
-    assert "parcels: 'x' is not a valid key" in depot("fields", "parcels", "x", code=2).stderr
+        assert f"{name} has no item" in depot("replicated", "fields", name, key, code=19).stderr
+    assert "has no keys" in depot("replicated", "fields", "last", 1, code=19).stderr
+    assert "parcels: 'x' is not a valid key" in depot("replicated", "fields", "parcels", "x", code=2).stderr
 
 
 @pytest.mark.slow
@@ -121,32 +127,39 @@ def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> N
     depot("propose", "take", json.dumps({"parcel": {"address": "x" * 100_000}, "count": 4}))
     depot("propose", "take", json.dumps({"parcel": {"address": "y"}, "count": 1100}))
     for name in ("parcels", "queue"):
-        assert [each["key"] for each in depot.objects("fields", name)] == [str(each) for each in range(1104)]
+        assert [each["key"] for each in depot.objects("replicated", "fields", name)] == [
+            str(each) for each in range(1104)
+        ]
 
 
 @pytest.mark.slow
 def test_rows_are_printed_as_json_or_as_a_table_that_cannot_control_the_terminal(operator: Operator) -> None:
     insert = "INSERT INTO notes VALUES (NULL), (9e999); INSERT INTO notes VALUES (char(27) || '[2J'), (x'ff');"
-    assert operator("sql", "--write", insert).stdout == "4 rows changed\n"
+    assert operator("replicated", "sql", "--write", insert).stdout == "4 rows changed\n"
     assert operator.notes() == [None, "inf", "\x1b[2J", {"hex": "ff"}]
-    table = operator("sql", 'SELECT body AS "\x1b" FROM notes ORDER BY 1').stdout
+    table = operator("replicated", "sql", 'SELECT body AS "\x1b" FROM notes ORDER BY 1').stdout
     assert table.splitlines() == ["\\x1b", "NULL", "inf", "\\x1b[2J", "x'ff'"]
 
 
 @pytest.mark.slow
 def test_sql_may_begin_with_a_comment_but_a_misspelt_option_is_refused(operator: Operator) -> None:
-    assert operator("sql", "-- a=b\nINSERT INTO notes VALUES (1)", "--write").stdout == "1 row changed\n"
-    assert operator.objects("sql", "--all\nSELECT count(*) FROM notes")[0]["rows"] == [[1]]
-    assert "--wirte" in operator("sql", "--wirte", "DELETE FROM notes", code=2).stderr
+    assert operator("replicated", "sql", "-- a=b\nINSERT INTO notes VALUES (1)", "--write").stdout == "1 row changed\n"
+    assert operator.objects("replicated", "sql", "--all\nSELECT count(*) FROM notes")[0]["rows"] == [[1]]
+    assert "--wirte" in operator("replicated", "sql", "--wirte", "DELETE FROM notes", code=2).stderr
 
 
 @pytest.mark.slow
 def test_text_that_is_not_utf_8_is_shown_with_escapes(operator: Operator) -> None:
-    operator("sql", "--write", "INSERT INTO notes VALUES ('é'), (CAST(x'61ff' AS TEXT)), (x'ff'), (1.5), (NULL)")
+    operator(
+        "replicated",
+        "sql",
+        "--write",
+        "INSERT INTO notes VALUES ('é'), (CAST(x'61ff' AS TEXT)), (x'ff'), (1.5), (NULL)",
+    )
     for options in ([], ["--write"]):
-        [found] = operator.objects("sql", "SELECT body FROM notes ORDER BY rowid DESC -- all", *options)
+        [found] = operator.objects("replicated", "sql", "SELECT body FROM notes ORDER BY rowid DESC -- all", *options)
         assert (found["columns"], found["rows"]) == (["body"], [[None], [1.5], [{"hex": "ff"}], ["a\\xff"], ["é"]])
-    assert "AS BLOB" in operator("sql", "--write", "DELETE FROM notes RETURNING body", code=19).stderr
+    assert "AS BLOB" in operator("replicated", "sql", "--write", "DELETE FROM notes RETURNING body", code=19).stderr
     assert len(operator.notes()) == 5
 
 
@@ -154,7 +167,7 @@ def test_text_that_is_not_utf_8_is_shown_with_escapes(operator: Operator) -> Non
 def test_endless_or_large_result_is_cut_with_a_note(operator: Operator) -> None:
     endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT {} FROM n"
     for column, rows in (("i", "10,000 rows"), ("zeroblob(200000)", "2 rows")):
-        assert f"cut after {rows}" in operator("sql", endless.format(column)).stderr
+        assert f"cut after {rows}" in operator("replicated", "sql", endless.format(column)).stderr
 
 
 @pytest.mark.slow
@@ -166,7 +179,7 @@ def test_refused_sql_changes_nothing_and_is_no_problem_of_the_application(operat
         (["--write", "INSERT INTO notes VALUES (1); INSERT INTO notes VALUES (1)"], "statement 2: UNIQUE"),
         (["--write", "INSERT INTO notes VALUES (1); COMMIT"], "handles transactions"),
     ):
-        assert text in operator("sql", *arguments, code=19).stderr
+        assert text in operator("replicated", "sql", *arguments, code=19).stderr
     assert operator.notes() == []
     assert "calls_fail" not in operator("status", "--json").stdout
 
@@ -181,44 +194,45 @@ def test_sql_cannot_change_the_table_of_the_toolkit(operator: Operator) -> None:
         "CREATE UNIQUE INDEX mine ON zconsensus_records ((1)) WHERE 0",
         "CREATE TRIGGER mine BEFORE INSERT ON zconsensus_records BEGIN SELECT RAISE(ABORT, 'no'); END",
     ):
-        assert "zconsensus_records is not allowed" in operator("sql", "--write", sql, code=19).stderr, sql
+        assert "zconsensus_records is not allowed" in operator("replicated", "sql", "--write", sql, code=19).stderr, sql
 
 
 @pytest.mark.slow
 def test_application_of_another_kind_is_named_in_the_error() -> None:
     with operating(Seats) as operator:
-        assert "Seats has no SQL database" in operator("sql", "SELECT 1", code=2).stderr
-        assert operator("timers").stdout == "none found\n"
+        assert "Seats has no SQL database" in operator("replicated", "sql", "SELECT 1", code=2).stderr
+        assert operator("replicated", "timers").stdout == "none found\n"
     with operating(Mailer) as operator:
-        assert "Mailer has no fields: use zconsensus sql" in operator("fields", code=2).stderr
+        assert "Mailer has no fields: use zconsensus replicated sql" in operator("replicated", "fields", code=2).stderr
     with operating(kv.APPLICATION) as operator:
-        assert "not a subclass of Replicated" in operator("fields", code=2).stderr
-        assert "not a subclass of Replicated" in operator("timers", code=2).stderr
+        assert "not a subclass of Replicated" in operator("replicated", "fields", code=2).stderr
+        assert "not a subclass of Replicated" in operator("replicated", "timers", code=2).stderr
 
 
 @pytest.mark.slow
 def test_timers_are_listed_in_pages_and_can_be_cancelled_and_run(operator: Operator) -> None:
     operator("propose", "remind", json.dumps({"bodies": ["x" * 2000, *"abcdefghijklmnopqrstuvwx"]}))
-    assert "_note has 5 more; see --method _note --offset 20" in operator("timers").stderr
+    assert "_note has 5 more; see --method _note --offset 20" in operator("replicated", "timers").stderr
     calls = operator.calls("--method", "_note") + operator.calls("--method", "_note", "--offset", 20)
     ids = {each["call"]: each["id"] for each in calls}
     assert (len(ids), "_note(<2,016 bytes>)" in ids) == (25, True)
-    operator("timers", "--cancel", ids["_note(body='a')"])
-    operator("timers", "--run", ids["_note(body='b')"])
+    operator("replicated", "timers", "--cancel", ids["_note(body='a')"])
+    operator("replicated", "timers", "--run", ids["_note(body='b')"])
     wait_until(operator.notes)
     assert (operator.notes(), len(operator.calls("--method", "_note", "--limit", 99))) == (["b"], 23)
     assert (
-        "no timer, schedule or task has the id" in operator("timers", "--run", ids["_note(body='a')"], code=19).stderr
+        "no timer, schedule or task has the id"
+        in operator("replicated", "timers", "--run", ids["_note(body='a')"], code=19).stderr
     )
-    assert "only a schedule" in operator("timers", "--reset", ids["_note(body='c')"], code=19).stderr
+    assert "only a schedule" in operator("replicated", "timers", "--reset", ids["_note(body='c')"], code=19).stderr
 
 
 @pytest.mark.slow
 def test_schedule_can_be_run_and_reset_but_not_cancelled(operator: Operator) -> None:
-    operator("timers", "--cancel", "_daily", code=19)
-    operator("timers", "--run", "_daily")
+    operator("replicated", "timers", "--cancel", "_daily", code=19)
+    operator("replicated", "timers", "--run", "_daily")
     wait_until(lambda: operator.notes() == ["daily"])
-    operator("timers", "--reset", "_daily")
+    operator("replicated", "timers", "--reset", "_daily")
     assert [(each["id"], each["failures"], each["due_seconds"] > 0) for each in operator.calls()] == [
         ("_daily", 0, True)
     ]
@@ -229,8 +243,8 @@ def test_task_with_an_invalid_result_is_listed_as_waiting_for_the_operator(opera
     operator("propose", "mail", json.dumps({"to": "odd"}))
     wait_until(lambda: operator.calls("--failing"))
     [task] = operator.calls("--failing")
-    assert (task["held"], "by --run" in operator("timers").stdout) == (True, True)
-    operator("timers", "--cancel", task["id"])
+    assert (task["held"], "by --run" in operator("replicated", "timers").stdout) == (True, True)
+    operator("replicated", "timers", "--cancel", task["id"])
     assert operator.calls("--failing") == []
 
 
@@ -240,16 +254,16 @@ def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_pa
     with operating(Mailer, tmp_path, peer) as operator:
         operator("propose", "mail", json.dumps({"to": "\x1b"}))
         wait_until(lambda: operator.calls("--failing"))
-        for found in (operator("timers"), operator("status"), operator("doctor", code=1)):
+        for found in (operator("replicated", "timers"), operator("status"), operator("doctor", code=1)):
             assert ("OSError: cannot reach \\x1b" in found.stdout, "\x1b" in found.output) == (True, False)
-        operator("sql", "--write", "DELETE FROM notes")
+        operator("replicated", "sql", "--write", "DELETE FROM notes")
         operator("backup", tmp_path / "backup")
     checked = run("check", "tests.contrib.kits.applications.mailer:Bare", tmp_path / "backup", code=1)
     assert "a task of _send cannot be decoded" in checked.stdout
     with operating(Bare, tmp_path, peer) as operator:
         [task] = operator.calls()
         assert task["call"] == "_send(to='\\x1b')"
-        operator("timers", "--cancel", task["id"])
+        operator("replicated", "timers", "--cancel", task["id"])
         assert operator.calls() == []
     dump = run("log", "dump", tmp_path, "--changes").stdout
     for text in (
@@ -305,7 +319,7 @@ def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
     old.mkdir()
     with operating(Bare, old) as operator:
         for body in ("1", "abs(2)", "3"):
-            operator("sql", "--write", f"INSERT INTO notes VALUES ({body})")
+            operator("replicated", "sql", "--write", f"INSERT INTO notes VALUES ({body})")
         copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
     run("backup", backup, "--directory", copy)
     attempt = Writer.attempt

@@ -1,7 +1,7 @@
-"""The process that runs the command of ``zconsensus lock``, and ends it before the lock's lease can expire.
+"""The process that runs the command of ``zconsensus kv lock``, and ends it before the lock's lease can expire.
 
-It is a process of its own, so that it also does this if ``zconsensus lock`` is killed, is stopped or hangs. It runs as
-a script and imports only the standard library, because the lock is already held while it starts.
+It is a process of its own, so that it also does this if ``zconsensus kv lock`` is killed, is stopped or hangs. It runs
+as a script and imports only the standard library, because the lock is already held while it starts.
 
 The arguments are a socket's descriptor, the deadline, the grace period and the command. Deadlines are times of
 :func:`now`. These lines are exchanged on the socket:
@@ -25,7 +25,7 @@ from contextlib import suppress
 from typing import Final
 
 FORWARDED: Final = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
-"""The signals that ``zconsensus lock`` passes on to its command."""
+"""The signals that ``zconsensus kv lock`` passes on to its command."""
 _POLL_SECONDS: Final = 0.02
 """The longest sleep. Polling notices what no event reports: the end of a process group, and a machine's resumption."""
 

@@ -1,4 +1,4 @@
-"""``zconsensus get``, ``put``, ``del``, ``range``, ``watch`` and ``txn``: keys of a running cluster."""
+"""``zconsensus kv get``, ``put``, ``del``, ``range``, ``watch`` and ``txn``: keys of a running cluster."""
 
 from __future__ import annotations
 
@@ -157,8 +157,8 @@ def put_command(remote: Remote, out: Output, key: bytes, value: str | None, leas
     """Set KEY to VALUE, or to the contents of standard input if VALUE is - or missing.
 
     \b
-      zconsensus put colour red
-      zconsensus put logo < logo.png
+      zconsensus kv put colour red
+      zconsensus kv put logo < logo.png
     """
     data = standard_input().read() if value is None or value == "-" else os.fsencode(value)
     written = ask_store(remote, lambda client: client.put(key, data, lease=lease or 0))
@@ -413,7 +413,7 @@ def txn_command(
     """Run several operations atomically, depending on conditions.
 
     \b
-      zconsensus txn --if 'version lock = 0' --then 'put lock anna' --else 'get lock'
+      zconsensus kv txn --if 'version lock = 0' --then 'put lock anna' --else 'get lock'
 
     A CONDITION compares the value, version, create_revision or mod_revision of a key with =, !=, < or >. A key that
     does not exist has the version 0. An OPERATION is put KEY VALUE, get KEY or del KEY. Each option may be repeated.

@@ -1,4 +1,4 @@
-"""``zconsensus lease``: leases of a running cluster."""
+"""``zconsensus kv lease``: leases of a running cluster."""
 
 from __future__ import annotations
 

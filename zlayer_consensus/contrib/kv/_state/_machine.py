@@ -413,7 +413,7 @@ class KeyValueMachine:
         if len(found) > room or sum(len(key) for key, _ in found) > MAX_VISITED_KEYS * MAX_KEY_BYTES:
             message = (
                 f"this command may visit at most {self._max_visited} keys, or fewer long ones; delete or read "
-                "smaller ranges, or delete a prefix of any size with zconsensus del --prefix"
+                "smaller ranges, or delete a prefix of any size with zconsensus kv del --prefix"
             )
             raise DomainError("too_many_keys", message, {"limit": self._max_visited})
         self._visited += len(found) + _KEYS_PER_RANGE

@@ -1,4 +1,4 @@
-"""``zconsensus fields``, ``sql`` and ``timers``: a look at the data of a class, and corrections of it."""
+"""``zconsensus replicated fields``, ``sql`` and ``timers``: a look at the data of a class, and corrections of it."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def fields_command(remote: Remote, out: Output, name: str | None, key: str | Non
     A collection is printed with a line for each item: its key, a tab, and its value. For a list, KEY is a position.
 
     \b
-      zconsensus fields orders 7
+      zconsensus replicated fields orders 7
 
     Exit codes: 0 done, 14 the cluster does not respond, 19 there is no such field or item.
     """
@@ -133,8 +133,8 @@ def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> No
     """Run SQL on the database of a ReplicatedDatabase, and print the rows. For SQL, - reads standard input.
 
     \b
-      zconsensus sql "SELECT * FROM orders WHERE id = 7"
-      zconsensus sql --write "UPDATE orders SET paid = 1 WHERE id = 7"
+      zconsensus replicated sql "SELECT * FROM orders WHERE id = 7"
+      zconsensus replicated sql --write "UPDATE orders SET paid = 1 WHERE id = 7"
 
     Exit codes: 0 done, 14 the cluster does not respond, 19 the SQL was refused, and has changed nothing.
     """

@@ -30,13 +30,13 @@ SCHEDULE_AHEAD: Final = ProblemKind(
     ExitCode.APPLICATION_FAILED,
     LogLevel.error,
     "It does not run again before that time.",
-    "correct the clocks of the members, and then reset the schedule with zconsensus timers",
+    "correct the clocks of the members, and then reset the schedule with zconsensus replicated timers",
 )
 TASKS_FAIL: Final = ProblemKind(
     "tasks_fail",
     ExitCode.HARMLESS,
     LogLevel.warn,
-    "They are tried again within ten minutes; after InvalidTaskResult, only by zconsensus timers --run.",
+    "They are tried again within ten minutes; after InvalidTaskResult, only by zconsensus replicated timers --run.",
     "repair what they call, or fix the application; the leader's log has the traceback",
     ended="no longer has tasks of {subject} that fail",
 )
@@ -114,8 +114,8 @@ DATABASE_DAMAGED: Final = ProblemKind(
     ExitCode.DATA_DAMAGED,
     LogLevel.critical,
     "It saves no snapshot, leads only if no sound voter can, and its results may be wrong.",
-    "restart it, which rebuilds the database; if the damage comes back, or all members have it: zconsensus sql --write "
-    "REINDEX, and then zconsensus snapshot",
+    "restart it, which rebuilds the database; if the damage comes back, or all members have it: "
+    "zconsensus replicated sql --write REINDEX, and then zconsensus snapshot",
     ended="has a sound database again",
 )
 VOID_ENTRY: Final = ProblemKind(

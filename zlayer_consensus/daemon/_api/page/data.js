@@ -1,4 +1,4 @@
-// Shows the data of a class, read-only, through the routes of "zconsensus fields", "sql" and "timers".
+// Shows the data of a class, read-only, through the routes of "zconsensus replicated fields", "sql" and "timers".
 // Nothing is fetched until the user asks for it, and all of it goes into the document as text.
 
 import { authorization, forgetToken } from "./stream.js";
@@ -84,7 +84,7 @@ function tableSource([name]) {
 
 function callSource(title, failing) {
   function due({ due_seconds: seconds, held }) {
-    if (held) return "held until zconsensus timers --run";
+    if (held) return "held until zconsensus replicated timers --run";
     const date = new Date(Date.now() + 1000 * seconds);
     return seconds <= 0 ? "now" : Number.isNaN(date.getTime()) ? "far in the future" : moment.format(date);
   }

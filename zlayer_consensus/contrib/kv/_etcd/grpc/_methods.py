@@ -44,7 +44,7 @@ _UNIMPLEMENTED: Final = {
             "clients and their rights are set in the configuration file of each node"
         ),
     },
-    "v3lockpb.Lock": {"Lock Unlock": "use zconsensus lock, or etcdctl lock"},
+    "v3lockpb.Lock": {"Lock Unlock": "use zconsensus kv lock, or etcdctl lock"},
     "v3electionpb.Election": {"Campaign Proclaim Leader Observe Resign": "use etcdctl elect"},
 }
 """What to do instead of the methods that are not served, by service."""

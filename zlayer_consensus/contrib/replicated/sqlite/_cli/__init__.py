@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from ....._seam import CliPlugin, ListedCommand
+from ....._seam import CliPlugin
 
 if TYPE_CHECKING:
     from ....._seam import EntryFormat, Importer
@@ -18,17 +18,6 @@ __all__ = ["Databases"]
 
 class Databases(CliPlugin):
     """The plugin of classes whose state is a database."""
-
-    commands = {
-        "Operate a cluster": [
-            ListedCommand(
-                "export",
-                "contrib.replicated.sqlite._cli._backups",
-                "Write the database in a backup to an SQLite file.",
-                before="log",
-            ),
-        ],
-    }
 
     def entry_format(self, state_kind: str, with_changes: bool) -> EntryFormat | None:
         """Show the entries of a class whose state is a database."""

@@ -1,4 +1,4 @@
-"""``zconsensus export``, and its opposite for ``restore``: between backups and ordinary SQLite files."""
+"""``zconsensus replicated export``, and its opposite for ``restore``: between backups and ordinary SQLite files."""
 
 from __future__ import annotations
 
