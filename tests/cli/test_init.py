@@ -76,7 +76,7 @@ class InitTests(CliTestCase):
         )
 
     def test_application_option_must_have_the_form_module_colon_attribute(self) -> None:
-        self.assertIn("seats:YourClass", self.init("db1", "--application", "seats.py", exit_code=2))
+        self.assertIn("seats:application", self.init("db1", "--application", "seats.py", exit_code=2))
 
     @pytest.mark.slow
     def test_operator_token_is_created_unless_another_client_can_administer(self) -> None:

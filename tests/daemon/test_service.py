@@ -236,7 +236,7 @@ class OptionsTests(SynchronousTestCase):
     def test_help_shows_options_example_and_exit_codes(self) -> None:
         code, out, _, _ = self.run_options("--help")
         self.assertEqual(code, 0)
-        for text in ("--config=", "--check", "--sample", "\n    curl http://127.0.0.1:8001/v1/kv/greeting\n"):
+        for text in ("--config=", "--check", "--sample", "APPLICATION=stock:application\n"):
             self.assertIn(text, out)
         for exit_code in (2, 3, 4, 5, 6, 7, 8):
             self.assertRegex(out, rf"\n +{exit_code}   \w")

@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta, Struct, field
 
+from .._plugins import APPLICATIONS, application_choices
 from .._util.addresses import address_rule, name_rule
 from ..raft import DEFAULT_QUOTA, ConsensusConfig
 
@@ -36,8 +37,10 @@ def application_rule(value: str) -> str | None:
     path, _, name = value.partition(":")
     if path.endswith(".py"):
         module = path.removesuffix(".py").lstrip("./").replace("/", ".")
-        return f'must name a module and a class, not a file: write "{module}:{name or "YourClass"}"'
-    return None if value == "kv" or _DOTTED.fullmatch(value) else 'must be "kv" or "package.module:attribute"'
+        return f'must name a module and an attribute, not a file: write "{module}:{name or "application"}"'
+    if value in APPLICATIONS or _DOTTED.fullmatch(value):
+        return None
+    return f"must be {application_choices()}"
 
 
 def _transport_rule(value: str) -> str | None:
@@ -108,7 +111,7 @@ class NodeTable(Struct, frozen=True):
     data_dir: _Directory
     id: _Id = 0
     name: _Name = ""
-    application: Annotated[_Text, application_rule] = "kv"
+    application: Annotated[_Text, application_rule] = ""
     cluster_name: _Text = ConsensusConfig().cluster_name
     transport: Annotated[_Text, _transport_rule] = "stream"
     release_label: str = ""

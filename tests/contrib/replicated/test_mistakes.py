@@ -64,7 +64,9 @@ def test_view_in_place_of_a_list_says_to_convert_it(assign: bool) -> None:
         cluster.propose(Board.views(assign))
 
 
-@pytest.mark.parametrize(("given", "cure"), [("board.py", "board:YourClass"), ("./a/board.py:Board", "a.board:Board")])
+@pytest.mark.parametrize(
+    ("given", "cure"), [("board.py", "board:application"), ("./a/board.py:Board", "a.board:Board")]
+)
 def test_file_in_place_of_an_application_says_what_to_write(given: str, cure: str) -> None:
     assert f'write "{cure}"' in str(application_rule(given))
 

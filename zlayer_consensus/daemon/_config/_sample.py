@@ -8,6 +8,7 @@ from inspect import signature
 import msgspec
 
 from ..._config.tables import NOT_IN_RAFT, StorageConfig
+from ..._plugins import application_choices
 from ...raft import ConsensusConfig
 
 _SAMPLE_HEAD = """\
@@ -25,9 +26,10 @@ id = 1
 data_dir = "data"
 # A name for the cluster, for people. It applies to the first start only, and must be the same on all members.
 # cluster_name = "zlayer"
-# "kv", or "package.module:attribute" for an application of your own.
-# application = "kv"
-# For a class: the id of your commit, so that a change in any module counts as a new release.
+# What the node runs. Set it, because there is no default; only a program that embeds its node may leave it out.
+# It is {application_choices}.
+# application = "stock:application"
+# The id of your commit, for an application that tells its releases apart. A state machine has no use for it.
 # release_label = ""
 # How this node calls the others: "stream", or "http" for one HTTP request per call, which takes more processor time.
 # "quic" is for links that lose packets. It needs [tls.peer], the extra quic, and the peer port open for UDP too.
@@ -98,8 +100,9 @@ members = [
 
 
 def sample_config() -> str:
-    """Return a sample configuration file. It is valid, and describes a cluster of one node."""
-    lines = [_SAMPLE_HEAD, "[raft]"]
+    """Return a sample configuration file. It describes a cluster of one node, and lacks only the application."""
+    head = _SAMPLE_HEAD.replace("{application_choices}", application_choices())
+    lines = [head, "[raft]"]
     for key, setting in signature(ConsensusConfig).parameters.items():
         if key not in NOT_IN_RAFT and not key.startswith("_"):
             lines.append(f"# {key} = {json.dumps(setting.default)}")
