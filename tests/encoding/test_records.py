@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 from tests.kits.applications.declared_types import holder
-from zlayer_consensus import ConversionError, FunctionStateMachine, declare_raft_types
+from zlayer_consensus import ConversionError, DomainError, FunctionStateMachine, declare_raft_types
 
 T = TypeVar("T")
 WAY_OUT = r".*make it a @property.*For an index, use such a field that holds keys.*needs a migration that fills it"
@@ -120,13 +120,13 @@ MORE_THAN_FIELDS: dict[str, tuple[Any, str]] = {
         r"Order\.x has init=False",
     ),
     "descriptor": (Described, r"Described\.x is a field with a descriptor"),
-    "further slot": (Slotted, r"Slotted\.x is a slot, but not a field"),
+    "further slot": (Slotted, r"Slotted\.x is a slot of \w+, but not a field"),
     "cached hash of attrs": (
         CachesHash,
         "hash is a slot",
     ),
     "cached_property": (Cached, r"Cached\.x is a cached_property"),
-    "cached_property of attrs": (CachedInSlot, r"CachedInSlot\.x is a slot, but not a field"),
+    "cached_property of attrs": (CachedInSlot, r"CachedInSlot\.x is a slot of \w+, but not a field"),
 }
 DECLARATIONS: dict[str, Callable[[Any], object]] = {
     "state": machine_of,
@@ -417,3 +417,43 @@ def test_frozen_record_that_compares_its_fields_may_be_in_the_state_twice() -> N
 def test_default_that_is_compared_by_identity_is_refused() -> None:
     with pytest.raises(TypeError, match=r"is compared by identity, and all instances would share it; use a factory"):
         machine_of(holder(Job, default=Job("a")))
+
+
+# Exceptions, whose text usually comes from the arguments of their constructor.
+
+
+@attrs.define
+class Failed(Exception):
+    cause: str
+
+
+@dataclass
+class SoldOut(DomainError):
+    item: str
+
+
+@dataclass
+class Explained(SoldOut):
+    def __str__(self) -> str:
+        return f"{self.item} is sold out"
+
+
+@pytest.mark.parametrize("place", DECLARATIONS)
+def test_exception_as_a_value_needs_a_text_of_its_own(place: str) -> None:
+    with pytest.raises(TypeError, match=r"Failed is an exception.*return its text from __str__"):
+        DECLARATIONS[place](Failed)
+
+
+def test_refusal_in_the_state_needs_a_text_that_a_restart_does_not_change() -> None:
+    with pytest.raises(TypeError, match=r"SoldOut is an exception.*return its text from __str__"):
+        machine_of(SoldOut)
+    assert str(through_a_snapshot(Explained, Explained("fig"))) == "fig is sold out"
+
+
+def test_refusal_whose_first_base_takes_the_message_is_refused_but_keeps_that_if_it_is_not_declared() -> None:
+    class Invalid(ValueError, DomainError):
+        pass
+
+    assert Invalid("too low").message == "too low"
+    with pytest.raises(TypeError, match="put DomainError first among its bases"):
+        declare_raft_types(refusals=Invalid)
