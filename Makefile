@@ -161,7 +161,7 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 
 fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
-	@$(BIN)/python -m tests.fuzz --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.fuzz --seconds $(SECONDS) --seed $(SEED)
 
 # How many seeds each gets, and on how many cores: make mutants SEEDS=100 JOBS=4
 mutants: venv ## Put known bugs into copies of the code, and see that the simulator finds each

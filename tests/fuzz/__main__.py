@@ -14,7 +14,6 @@ import shutil
 import sys
 import tempfile
 import traceback
-from collections.abc import Sequence
 from contextlib import redirect_stderr
 from functools import partial
 from io import StringIO
@@ -30,13 +29,13 @@ _MEMORY_LIMIT = 1024
 """MiB that the process may use."""
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Search, and return 1 if an input was found."""
-    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
+def main(*packages: str) -> int:
+    """Search the ``targets`` of these packages, and return 1 if an input was found. The first is the one that runs."""
+    parser = argparse.ArgumentParser(prog=f"python -m {packages[0]}", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="a decoder; without any, all of them")
     parser.add_argument("--seconds", type=int, help="how long all searches take together")
     parser.add_argument("--seed", type=int, default=1, help="for other random changes (default: 1)")
-    options = parser.parse_args(arguments)
+    options = parser.parse_args()
     try:
         # Imported by name, because it has no type stubs, and no wheels for most platforms.
         atheris: Any = importlib.import_module("atheris")
@@ -45,14 +44,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 0
     # atheris lists every instrumented module on standard error.
     with redirect_stderr(StringIO()), atheris.instrument_imports(["zlayer_consensus"], ["zlayer_consensus.testing"]):
-        from .targets import TARGETS
-    unknown = sorted(set(options.names) - set(TARGETS))
+        modules = [importlib.import_module(f"{package}.targets") for package in packages]
+    targets = {name: target for module in modules for name, target in module.TARGETS.items()}
+    unknown = sorted(set(options.names) - set(targets))
     if unknown:
-        parser.error(f"no such decoder: {', '.join(unknown)}; there are {', '.join(TARGETS)}")
-    chosen = options.names or list(TARGETS)
+        parser.error(f"no such decoder: {', '.join(unknown)}; there are {', '.join(targets)}")
+    chosen = options.names or list(targets)
     failed = 0
     for name in chosen:
-        target = TARGETS[name]
+        target = targets[name]
         length = f"-max_total_time={options.seconds // len(chosen) or 1}" if options.seconds else f"-runs={target.runs}"
         failed += _search(atheris, name, target, [length, f"-seed={options.seed}"])
     return 1 if failed else 0
@@ -106,4 +106,4 @@ def _search(atheris: Any, name: str, target: Target, settings: list[str]) -> boo
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(__package__))

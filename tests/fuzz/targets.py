@@ -15,16 +15,15 @@ import struct
 import tempfile
 import uuid
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from hashlib import sha256
-from typing import Any, get_args
+from typing import Any
 from unittest import mock
 from zlib import crc32
 
-import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
@@ -34,38 +33,22 @@ from twisted.python.failure import Failure
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
-from tests.contrib.kits.kv.etcd_messages import RPCS
 from tests.kits.config_files import BOOTSTRAP, JOIN, parse
 from tests.kits.simulated_nodes.disasters import back_up_directory
 from tests.kits.storage.backups import Directory, real_snapshot
-from tests.kits.storage.log_store import entries, result
+from tests.kits.storage.log_store import entries
 from tests.kits.storage.snapshots import MEMBERSHIP
 from tests.kits.storage.snapshots import point as snapshot_point
 from tests.kits.web.fake_node import FakeNode
-from tests.kits.web.hosts import client_resource
-from zlayer_consensus import errors
+from tests.kits.web.hosts import PLAIN, client_resource
+from zlayer_consensus import Application, Host
 from zlayer_consensus._access.admission import TimeBudget
 from zlayer_consensus._config.file import ConfigFileError
 from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site
-from zlayer_consensus.contrib import kv
-from zlayer_consensus.contrib.kv import (
-    APPLICATION,
-    Command,
-    Compact,
-    Delete,
-    KeyValueMachine,
-    Put,
-    Range,
-    Txn,
-    decode,
-    encode,
-)
-from zlayer_consensus.contrib.kv._etcd import json as etcd_json
-from zlayer_consensus.contrib.kv._etcd import requests
-from zlayer_consensus.contrib.kv._etcd.grpc import GrpcError, _protobuf
+from zlayer_consensus.daemon import HttpRequest, HttpResponse, Policy, Principal, Right
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.errors import (
@@ -85,10 +68,11 @@ from zlayer_consensus.network._http._headers import CBOR, PROTOCOL_HEADER, ident
 from zlayer_consensus.network._stream import _frames as stream
 from zlayer_consensus.network._stream._client import ClientStream
 from zlayer_consensus.network._stream._server import ServerStream
+from zlayer_consensus.node import Applied
 from zlayer_consensus.node._application._initial_members import InitialMember, decode_members, encode_members
 from zlayer_consensus.node._state._sessions import SessionLoader, SessionSettings, SessionTable
 from zlayer_consensus.raft import HardState, LogId, Membership
-from zlayer_consensus.storage import ApplyContext, FunctionStateMachine, Identity, Manifest
+from zlayer_consensus.storage import FunctionStateMachine, Identity, Manifest
 from zlayer_consensus.storage._log.identity import IDENTITY_NAME, read_identity, write_identity
 from zlayer_consensus.storage._log.record import (
     BadRecord,
@@ -115,12 +99,8 @@ from zlayer_consensus.storage._snapshots.format import (
 )
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES, REQUESTS
-from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-from ._http2 import http2_seeds, serve_http2
 from ._logs import open_log, segment_seeds
-
-__all__ = ["TARGETS", "Target"]
 
 
 @dataclass(frozen=True)
@@ -248,7 +228,7 @@ class _Peer:
         return succeed(REPLIES[ENDPOINT_OF[type(request)].name])
 
 
-def _http(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callable[[bytes], None]:
+def http_check(listener: str, serve: Callable[[LimitedSite, Clock], None]) -> Callable[[bytes], None]:
     config, clock = parse(BOOTSTRAP), Clock()
 
     def check(data: bytes) -> None:
@@ -284,10 +264,31 @@ def _serve_peers(site: LimitedSite, clock: Clock) -> None:
     site.serve(root, raft.route)
 
 
-def _serve_clients(site: LimitedSite, clock: Clock) -> None:
-    node = FakeNode(APPLICATION)
-    resource = client_resource(node, node.application, clock=clock)
-    resource.serve_at(site)
+def serve_clients(application: Application, site: LimitedSite, clock: Clock) -> None:
+    client_resource(FakeNode(application), application, clock=clock).serve_at(site)
+
+
+class _EchoCalls:
+    name = "echo"
+
+    async def propose(self, client: Principal, data: bytes, **options: Any) -> Applied[bytes]:
+        return Applied(1, data)
+
+    async def query(self, client: Principal, data: bytes, **options: Any) -> bytes:
+        return data
+
+
+def _set_up_echo(host: Host) -> None:
+    def echo(request: HttpRequest) -> HttpResponse:
+        return HttpResponse.of(b" ".join([*request.segments, request.query, request.body]), "application/octet-stream")
+
+    host.add_route("GET HEAD", "/v1/keys/...", Policy(Right.READ), echo)
+    host.add_route("PUT", "/v1/keys/...", Policy(Right.WRITE, proposes_body=True), echo)
+    host.serve_calls(_EchoCalls())
+
+
+_ECHO = PLAIN.replace(name=_EchoCalls.name, setup=_set_up_echo)
+"""Accepts any request, so that every error comes from the toolkit."""
 
 
 def _peer_requests() -> list[bytes]:
@@ -300,64 +301,20 @@ def _peer_requests() -> list[bytes]:
     return found
 
 
-_ETCD_TXN = (
-    b'{"compare":[{"key":"aw==","rangeEnd":"AA==","target":"MOD","result":2,"mod_revision":"7"}],'
-    b'"success":[{"request_put":{"key":"aw==","value":"dg==","lease":5,"prev_kv":true}}],'
-    b'"failure":[{"request_txn":{"success":[{"request_delete_range":{"key":"aw=="}},{"request_range":{"key":"aw=="}}]}}]}'
-)
-_ETCD_BODIES = [
-    _ETCD_TXN,
-    b'{"key":"aw==","range_end":"bA==","limit":"3","sort_order":"DESCEND","sort_target":4,"serializable":true}',
-    b'{"create_request":{"key":"aw==","start_revision":2,"filters":["NOPUT",1],"progress_seconds":0.5}}',
-    b'{"ID":"77","TTL":20,"keys":true,"revision":null,"name":"a","password":"b"}',
-]
-
-
-def _etcd_body(data: bytes) -> None:
-    """Each parser accepts or rejects a body, and the store can encode every command that is accepted."""
-    for kind in (requests.RangeRequest, *get_args(requests.CommandRequest)):
-        with suppress(errors.RequestRefused, errors.DomainError):
-            command = etcd_json.decode(kind, data).translate()
-            assert kv.decode(kv.encode(command)) == command
-    with suppress(errors.RequestRefused):
-        etcd_json.decode(requests.AuthenticateRequest, data)
-    with suppress(errors.RequestRefused, errors.DomainError):
-        for watch in etcd_json.decode_watches(data).values():
-            kv.validate(watch)
-
-
-def _etcd_messages() -> list[bytes]:
-    txn = msgspec.to_builtins(etcd_json.decode(requests.TxnRequest, _ETCD_TXN), builtin_types=(bytes,))
-    watch = {"create_request": {"key": b"k", "start_revision": 2, "filters": [0, 1]}}
-    return [RPCS["Txn"].encode(txn), RPCS["Watch"].encode(watch), RPCS["Authenticate"].encode({"name": "a"})]
-
-
-def _etcd_message(data: bytes) -> None:
-    """Each parser accepts or rejects a gRPC message, and the store can encode every command that is accepted."""
-    for rpc in RPCS.values():
-        with suppress(GrpcError, errors.RequestRefused, errors.DomainError):
-            request = _protobuf.decode(rpc.request, data)
-            if isinstance(request, requests.RangeRequest | requests.CommandRequest):
-                assert kv.decode(kv.encode(request.translate())) == request.translate()
-            elif create := getattr(request, "create_request", None):
-                kv.validate(create.translate(1.0))
-
-
 def _batches() -> list[bytes]:
-    commands = [Call(CallKind.COMMAND, encode(command), 1000, 0, 0) for command in _COMMANDS]
-    queries = [Call(kind, encode(Range(b"a", b"z")), 1000, 0, 0) for kind in (CallKind.QUERY, CallKind.STALE_QUERY)]
-    queries.append(Call(CallKind.QUERY, b"\0a", 1000, 0, 0))
+    commands = [Call(CallKind.COMMAND, data, 1000, 0, 0) for data in (b"", b"command")]
+    queries = [Call(kind, b"query", 1000, 0, 0) for kind in (CallKind.QUERY, CallKind.STALE_QUERY, CallKind.WATCH)]
     return [encode_calls(each) for each in (commands + queries, queries, [commands[0]._replace(session=1, sequence=1)])]
 
 
-def _calls(data: bytes) -> None:
+def check_calls(application: Application, data: bytes) -> None:
     """A body is refused as a whole, or each of its calls gets one reply, which is never an internal error."""
     clock, wire = Clock(), StringTransport()
     site = limited_site(Resource(), limits=SiteLimits(), reactor=clock)
-    _serve_clients(site, clock)
+    serve_clients(application, site, clock)
     channel = site.buildProtocol(None)
     channel.makeConnection(wire)
-    head = b"POST /v1/calls HTTP/1.0\r\nContent-Type: application/cbor\r\nX-ZLayer-Application: kv\r\n"
+    head = b"POST /v1/calls HTTP/1.0\r\nContent-Type: application/cbor\r\nX-ZLayer-Application: *\r\n"
     channel.dataReceived(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(data), data))
     clock.pump([0.1] * 10)
     status, body = int(wire.value().split()[1]), wire.value().partition(b"\r\n\r\n")[2]
@@ -368,29 +325,36 @@ def _calls(data: bytes) -> None:
         assert all(each.status < 500 for each in replies), replies
 
 
-def _client_requests() -> list[bytes]:
+def client_requests(bodies: dict[bytes, bytes], paths: Iterable[bytes], chunked: bytes) -> list[bytes]:
+    """Return requests one by one, and all in a row.
+
+    :param bodies: by method and path.
+    :param paths: for ``GET``.
+    :param chunked: the method and path of a request whose body comes in chunks.
+    """
     json = b"Content-Type: application/json\r\n"
-    bodies = {
-        b"PUT /v1/kv/a%2Fb?timeout=5": b"value",
-        b"POST /v3/kv/txn?timeout=5": _ETCD_TXN,
-        b"POST /v3/lease/grant": b'{"TTL":"5"}',
-        b"POST /v1/members": b'{"id":4,"peer_address":"d:1","client_address":"d:2","incarnation":"%s"}' % (b"04" * 16),
-        b"PUT /v1/members/2/address": b'{"peer_address":"d:1"}',
-        b"POST /v3/kv/compaction": b'{"revision":1}',
-        b"POST /v1/transfer": b'{"target":2}',
-    }
     found = [
         b"%s HTTP/1.1\r\nHost: localhost\r\n%sContent-Length: %d\r\n\r\n%s" % (head, json, len(body), body)
         for head, body in bodies.items()
     ]
-    paths = (b"/health", b"/ready", b"/v1/status", b"/v1/kv?prefix=a&limit=5&consistency=stale", b"/v1/kv/a?revision=1")
     found += [b"GET %s HTTP/1.1\r\nHost: localhost\r\n\r\n" % path for path in paths]
     chunks = b"3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nTrailer: x\r\n\r\n"
     return [
         *found,
-        b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n" + chunks,
+        b"%s HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n%s" % (chunked, chunks),
         b"".join(found),
     ]
+
+
+def _client_requests() -> list[bytes]:
+    bodies = {
+        b"PUT /v1/keys/a%2Fb?timeout=5": b"value",
+        b"POST /v1/members": b'{"id":4,"peer_address":"d:1","client_address":"d:2","incarnation":"%s"}' % (b"04" * 16),
+        b"PUT /v1/members/2/address": b'{"peer_address":"d:1"}',
+        b"POST /v1/transfer?timeout=5": b'{"target":2}',
+    }
+    paths = (b"/health", b"/ready", b"/v1/status", b"/v1/keys/a?consistency=stale")
+    return client_requests(bodies, paths, b"PUT /v1/keys/k")
 
 
 # The log
@@ -465,7 +429,7 @@ def _part(data: bytes) -> None:
 _CHUNK = struct.Struct("<H")
 
 
-def _chunks(data: bytes) -> Iterator[bytes]:
+def split_chunks(data: bytes) -> Iterator[bytes]:
     """Split the input into snapshot chunks, each of which is prefixed with its length."""
     at = 0
     while at + _CHUNK.size <= len(data):
@@ -474,28 +438,8 @@ def _chunks(data: bytes) -> Iterator[bytes]:
         yield data[at - size : at]
 
 
-def _joined(chunks: Iterator[bytes]) -> bytes:
+def join_chunks(chunks: Iterator[bytes]) -> bytes:
     return b"".join(_CHUNK.pack(len(chunk)) + chunk for chunk in chunks)
-
-
-_COMMANDS: tuple[Command, ...] = (
-    Put(b"key", b"value"),
-    Txn((), (Put(b"k", b"v"), Range(b"k")), (Delete(b"k"),)),
-    Delete(b"a", b"z"),
-    Compact(2),
-)
-
-
-def _state(data: bytes) -> None:
-    with suppress(ValueError):
-        result(restore_snapshot(KeyValueMachine(), _chunks(data)))
-
-
-def _states() -> list[bytes]:
-    machine = KeyValueMachine()
-    for index, command in enumerate((*_COMMANDS, *_COMMANDS[:2]), 1):
-        machine.apply(encode(command), ApplyContext(index, 0, 0))
-    return [_joined(machine.snapshot())]
 
 
 @dataclass
@@ -530,7 +474,7 @@ def _function_states() -> list[bytes]:
 def _sessions(data: bytes) -> None:
     loader = SessionLoader()
     with suppress(ValueError):
-        for chunk in _chunks(data):
+        for chunk in split_chunks(data):
             loader.feed(chunk)
         if loader.table is not None:
             list(loader.table.snapshot())
@@ -544,7 +488,7 @@ def _session_tables() -> list[bytes]:
         for sequence in (1, 2):
             assert table.look_up(session, sequence, 200, b"p") is None
             table.keep(session, sequence, b"p", 10, bytes(600 * sequence))
-    return [_joined(table.snapshot())]
+    return [join_chunks(table.snapshot())]
 
 
 _BACKUP = struct.Struct("<8sII32s")
@@ -560,13 +504,7 @@ def _backup(data: bytes) -> None:
         BackupFile(io.BytesIO(data)).verify()
 
 
-# Entries of the log, and what applications store
-
-
-def _command(data: bytes) -> None:
-    with suppress(DomainError):
-        command = decode(data)
-        assert decode(encode(command)) == command
+# Entries of the log
 
 
 def _membership(data: bytes) -> None:
@@ -620,15 +558,11 @@ def _configs() -> list[bytes]:
 TARGETS = {
     "response": Target(_response, _responses, 2),
     "backup": Target(_backup, lambda: [real_snapshot().file(), back_up_directory(Directory(1, (1, 4)).disk, "/log")]),
-    "calls": Target(_calls, _batches, 0, runs=2000),
-    "client-http": Target(_http("client", _serve_clients), _client_requests, runs=2000),
-    "command": Target(_command, lambda: [encode(command) for command in _COMMANDS], 0),
+    "calls": Target(partial(check_calls, _ECHO), _batches, 0, runs=2000),
+    "client-http": Target(http_check("client", partial(serve_clients, _ECHO)), _client_requests, runs=2000),
     "config": Target(_config, _configs),
-    "etcd-body": Target(_etcd_body, lambda: _ETCD_BODIES),
-    "etcd-message": Target(_etcd_message, _etcd_messages),
     "forwarded-error": Target(_forwarded_error, _forwarded_errors),
     "function-state": Target(_function_state, _function_states),
-    "http2": Target(serve_http2, http2_seeds, runs=2000),
     "identity": Target(lambda data: _small_file(IDENTITY_NAME, read_identity, data), _identities, _SMALL_FILE.size),
     "run_ids": Target(lambda data: _small_file(RUN_IDS_NAME, read_run_ids, data), _run_ids, _SMALL_FILE.size),
     "log": Target(open_log, segment_seeds, runs=1000),
@@ -636,7 +570,7 @@ TARGETS = {
     "members": Target(_members, lambda: [encode_members("c", [InitialMember(n, f"a:{n}") for n in (1, 2)])], 0),
     "membership": Target(_membership, lambda: [MEMBERSHIP.encode()], 0),
     "part": Target(_part, lambda: [b"".join(map(frame, (b"abc", b"", b"d" * 300)))]),
-    "peer-http": Target(_http("peer", _serve_peers), _peer_requests, runs=2000),
+    "peer-http": Target(http_check("peer", _serve_peers), _peer_requests, runs=2000),
     "plain": Target(_plain, _plain_values, 0),
     "record": Target(_record, _records),
     "request": Target(
@@ -645,6 +579,5 @@ TARGETS = {
         1,
     ),
     "sessions": Target(_sessions, _session_tables),
-    "state": Target(_state, _states),
     "stream": Target(_stream, _streams, runs=2000),
 }

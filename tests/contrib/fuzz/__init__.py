@@ -1,0 +1,1 @@
+"""Fuzz tests for the decoders of the key-value store."""
