@@ -1,9 +1,9 @@
 # Three nodes on this machine, with the files of:
-#   zconsensus init cluster --compose node-1 node-2 node-3
+#   zconsensus init cluster --compose --application stock:application node-1 node-2 node-3
 # They have existing = true, so after the first start the nodes wait for:
 #   docker compose exec node-1 zconsensus bootstrap --config /etc/zconsensus/node.toml
 x-node: &node
-  image: zconsensus
+  image: stock # built on the image of Containerfile, with your application
   restart: on-failure
   stop_grace_period: 60s
   read_only: true

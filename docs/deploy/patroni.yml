@@ -1,4 +1,5 @@
 # The settings that all members of a Patroni cluster share. Each member has a second file with addresses and passwords.
+# The nodes that Patroni uses run the key-value store: application = "kv".
 scope: main  # the cluster's name; its keys are below /service/main/
 
 etcd3:

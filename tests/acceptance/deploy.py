@@ -51,7 +51,8 @@ def systemd(image: Image) -> None:
     image.run("/usr/sbin/userdel zconsensus && rm -r /var/lib/zconsensus")
     machine = Machine(image, "node-1", 1)
     until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
-    steps = [line for line in zconsensus("init", "cluster", "node-1=10.0.0.1").splitlines() if line.startswith("  ")]
+    printed = zconsensus("init", "cluster", "--application", "kv", "node-1=10.0.0.1")
+    steps = [line for line in printed.splitlines() if line.startswith("  ")]
     commands = "\n".join(steps[:-2])
     print(commands, flush=True)
     for _ in range(2):  # they can be repeated
@@ -88,7 +89,7 @@ def systemd(image: Image) -> None:
 def compose(image: Image) -> None:
     """The services of Compose, each with the files that ``zconsensus init`` makes for it."""
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
-    printed = zconsensus("init", "cluster", "--compose", *services, "--token", "shop")
+    printed = zconsensus("init", "cluster", "--application", "kv", "--compose", *services, "--token", "shop")
     chown, _, bootstrap, status = (shlex.split(line) for line in printed.splitlines() if line.startswith("  "))
     subprocess.run(chown[1:], check=True)
     machines = {}

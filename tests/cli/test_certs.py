@@ -29,7 +29,7 @@ class CertsTests(SynchronousTestCase):
 
     def test_certificates_last_as_long_as_their_ca_unless_days_are_given(self) -> None:
         directory = self.mktemp()
-        CliRunner().invoke(program, ["init", directory, "a"])
+        CliRunner().invoke(program, ["init", directory, "a", "--application", "stock:application"])
         self.certs(directory, "b=10.0.0.2")
         self.certs(directory, "c=10.0.0.3", "--days", "825")
         for name, days in ("a", 3650), ("b", 3650), ("c", 825):

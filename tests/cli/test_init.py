@@ -20,9 +20,14 @@ from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.daemon._config._parser import load_config
 from zlayer_consensus.status import ClientRights
 
+APPLICATION = ("--application", "stock:application")
+
 
 class InitTests(CliTestCase):
     def init(self, *arguments: str, exit_code: int = 0) -> str:
+        """Runs the command with an application, which ``arguments`` can override. Nodes that join inherit it."""
+        if "--join" not in arguments:
+            arguments = (*APPLICATION, *arguments)
         return self.run_program("init", self.root / "cluster", *arguments, exit_code=exit_code).output
 
     def config(self, name: str) -> NodeConfig:
@@ -60,7 +65,7 @@ class InitTests(CliTestCase):
             self.assertEqual((self.config(arguments[0][0]).existing, " bootstrap --config" in printed), (waits, waits))
 
     def test_cluster_is_named_after_the_directory(self) -> None:
-        self.run_program("init", f"{self.root}/orders/", "a")
+        self.run_program("init", f"{self.root}/orders/", "a", *APPLICATION)
         self.assertEqual(load_config(str(self.root / "orders/a/node.toml"), {}).consensus.cluster_name, "orders")
 
     @pytest.mark.slow
@@ -74,6 +79,17 @@ class InitTests(CliTestCase):
         self.assertIn(
             "The nodes import no_such_package.seats: install it, or add its directory to PYTHONPATH.", printed
         )
+
+    def test_init_without_an_application_is_refused_and_writes_nothing(self) -> None:
+        printed = self.run_program("init", self.root / "cluster", "a", exit_code=2).stderr
+        self.assertIn('--application is missing; set it to "package.module:attribute"', printed)
+        self.assertFalse((self.root / "cluster").exists())
+
+    def test_joining_node_needs_an_application_if_the_other_files_name_none(self) -> None:
+        self.init("a")
+        path = self.root / "cluster" / "a" / "node.toml"
+        path.write_text(re.sub(r"(?m)^application = .*", "", path.read_text("utf-8")), "utf-8")
+        self.assertIn("--application is missing", self.init("b", "--join", "127.0.0.1:7001", exit_code=2))
 
     def test_application_option_must_have_the_form_module_colon_attribute(self) -> None:
         self.assertIn("seats:application", self.init("db1", "--application", "seats.py", exit_code=2))
@@ -93,7 +109,7 @@ class InitTests(CliTestCase):
                 (("a=10.0.0.1", "--token", "admin:administer"), {"admin"}),
             )
         ):
-            printed = self.run_program("init", self.root / str(at), *arguments).output
+            printed = self.run_program("init", self.root / str(at), *APPLICATION, *arguments).output
             clients = load_config(str(self.root / str(at) / "a" / "node.toml"), {}).clients
             assert clients is not None
             self.assertEqual(clients.rights().keys(), names)
@@ -174,7 +190,7 @@ class InitTests(CliTestCase):
             with self.subTest(name):
                 directory, join = self.root / name, ("--join", "10.0.0.1:2101", "--first-id", "3")
                 first = (f"a{hosts[0]}", "--peer-port", "2101", "--client-port", "3101")
-                self.run_program("init", directory, *first)
+                self.run_program("init", directory, *APPLICATION, *first)
                 printed = self.run_program("init", directory, f"b{hosts[1]}", *join).output
                 host = hosts[1][1:] or "127.0.0.1"
                 self.assertIn(f"b: members at {host}:{ports[0]}, clients at {host}:{ports[1]}\n", printed)

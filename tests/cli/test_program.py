@@ -48,6 +48,12 @@ def test_help_without_plugins_lists_only_the_commands_of_the_toolkit(monkeypatch
     assert "contrib" not in run("--help").output
 
 
+def test_dev_without_an_application_shows_the_choices() -> None:
+    found = run("dev")
+    assert found.exit_code == 2
+    assert 'APPLICATION is missing; give "package.module:attribute"' in found.stderr
+
+
 @pytest.mark.usefixtures("tools")
 def test_help_lists_a_group_without_its_commands() -> None:
     assert listed() == f"{TOOLKIT} tools"

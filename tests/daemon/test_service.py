@@ -228,6 +228,11 @@ class OptionsTests(SynchronousTestCase):
         self.assertEqual((code, err), (0, ""))
         self.assertEqual(self.run_options("--config", self.write(out))[0], None)
 
+    def test_check_of_a_file_without_an_application_shows_the_choices(self) -> None:
+        sample = self.run_options("--sample")[1]
+        problem = self.assert_refused("--check", "--config", self.write(sample))
+        self.assertIn('node.application: is missing; set it to "package.module:attribute"', problem)
+
     def test_version_option_prints_the_version_of_this_package(self) -> None:
         code, out, _, _ = self.run_options("--version")
         self.assertEqual(code, 0)

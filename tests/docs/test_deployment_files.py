@@ -72,6 +72,7 @@ class DeployTests(SynchronousTestCase):
         variables = {each["name"]: pod for each in container["env"]}
         config = effective_config(load_config(str(root / "node.toml"), variables)).config
         self.assertEqual((config.node_id, config.name, config.warnings), (2, pod, ()))
+        self.assertEqual(config.application, "stock:application")
         min_ready_seconds = objects["StatefulSet"]["spec"]["minReadySeconds"]
         self.assertGreater(min_ready_seconds, config.consensus.probation)
         self.assertGreater(min_ready_seconds, 2 * config.consensus.digest_interval)

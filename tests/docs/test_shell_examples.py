@@ -36,7 +36,7 @@ RELEASE = VERSION.partition(".dev")[0]
 """The version as the pages show it, also while it is being developed."""
 
 CLUSTER = f"""{INIT}
-zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token operator >/dev/null
+zconsensus init cluster --application kv node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token operator >/dev/null
 """
 """The cluster of deploy.rst."""
 PLAIN = r"""
@@ -45,7 +45,7 @@ curl() {  # replaces the page's session 17 with the real id
     ! grep -q '^{"session"' response || cp response session
 }
 touch session
-zconsensus init trial node-1 node-2 node-3
+zconsensus init trial --application kv node-1 node-2 node-3
 zconsensus init trial --join 127.0.0.1:7001 node-4
 sed -i '/^.tls.client/,/^$/d' trial/*/node.toml
 for n in 1 2 3 4; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >>log.txt 2>&1 & done
@@ -167,7 +167,9 @@ class DocumentedCommandTests(SynchronousTestCase):
         self.assertIn("the deploy has ended with 9", printed)
 
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
-        self.follow("install", "deploy", "security", before=f"{INIT}PAGE_BOOTSTRAPS=yes")
+        self.follow(
+            "install", "deploy", "security", before=f"{INIT}PAGE_BOOTSTRAPS=yes; cp {ROOT}/examples/toolkit/stock.py ."
+        )
 
     def test_backup_and_maintenance_commands_print_the_documented_output(self) -> None:
         status = """
@@ -179,6 +181,7 @@ class DocumentedCommandTests(SynchronousTestCase):
             "backup",
             "configuration",
             "command-line",
+            "contrib/command-line",
             "running",
             before=f"""{CLUSTER}
                 zconsensus kv put greeting hello --config cluster/node-1/node.toml

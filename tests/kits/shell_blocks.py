@@ -9,6 +9,9 @@ from textwrap import dedent
 from tests import DOCS, ROOT
 
 PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
+# Two pages have this name.
+PAGES["command-line"] = DOCS / "reference" / "command-line.rst"
+PAGES["contrib/command-line"] = DOCS / "contrib" / "command-line.rst"
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:

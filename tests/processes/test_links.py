@@ -11,7 +11,7 @@ from tests.kits.network.machines import INIT, MISSING, Machines
 
 CLUSTER = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
-zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
+zconsensus init cluster --application kv node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
 zconsensus transfer node-2 >/dev/null
 """
 """Node 2 leads. The commands run on the machine of node 1."""

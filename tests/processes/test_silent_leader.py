@@ -18,7 +18,7 @@ JSON = {"Content-Type": "application/json"}
 
 DROP_CONNECTION = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml ZCONSENSUS_NODE__TRANSPORT=http
-zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
+zconsensus init cluster --application kv node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
 
 call() {{
     curl --silent --cacert cluster/node-1/authority.pem --oauth2-bearer $(cat cluster/tokens/operator) \

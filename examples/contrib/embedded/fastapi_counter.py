@@ -1,5 +1,6 @@
-"""A counter in three web servers. Write their files with: zconsensus init site node-1 node-2 node-3
+"""A counter in three web servers.
 
+Write their files with: zconsensus init site --application fastapi_counter:Counter node-1 node-2 node-3
 For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml uvicorn fastapi_counter:app --port 900N
 """
 

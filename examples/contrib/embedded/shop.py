@@ -1,5 +1,6 @@
-"""A shop in three web servers. Write their files with: zconsensus init site node-1 node-2 node-3
+"""A shop in three web servers.
 
+Write their files with: zconsensus init site --application shop:Shop node-1 node-2 node-3
 For N = 1, 2 and 3, run: ZCONSENSUS_CONFIG=site/node-N/node.toml CARRIER=URL uvicorn shop:app --port 900N
 The nightly report needs the extra cron.
 """

@@ -406,7 +406,17 @@ class NodeTests(CliTestCase):
     def setUp(self) -> None:
         super().setUp()
         peer, client = free_ports(2)
-        self.run_program("init", self.root / "cluster", "node-1", "--peer-port", peer, "--client-port", client)
+        self.run_program(
+            "init",
+            self.root / "cluster",
+            "node-1",
+            "--peer-port",
+            peer,
+            "--client-port",
+            client,
+            "--application",
+            "stock:application",
+        )
         self.folder = self.root / "cluster" / "node-1"
         self.config = self.folder / "node.toml"
         self.ports = {"peer": peer, "client": client}

@@ -25,7 +25,7 @@ _SETTLED = """
 
 _BEFORE_THE_MOVE = """
     kill $!; wait $! || true; kill $(jobs -p); wait
-    zconsensus init trial node-1 node-2 node-3
+    zconsensus init trial --application kv node-1 node-2 node-3
     for n in 1 2 3; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >trial/$n.log 2>&1 & done
     zconsensus status --wait --config trial/node-1/node.toml
     etcd --data-dir old >old.log 2>&1 &
