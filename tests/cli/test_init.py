@@ -210,7 +210,7 @@ class InitTests(CliTestCase):
 
     def test_join_is_refused_in_a_directory_without_the_ca(self) -> None:
         """A node set up without the cluster's CA would get a certificate that no member trusts, and no tokens."""
-        printed = self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7", exit_code=2)
+        printed = self.init("b=10.0.0.2", "--join", "10.0.0.1:7001", "--first-id", "7", *APPLICATION, exit_code=2)
         self.assertIn(f"{self.root / 'cluster' / 'authority'}': does not exist; name the directory", printed)
         self.assertFalse((self.root / "cluster").exists())
 
