@@ -343,17 +343,20 @@ def test_live_queries_arrive_at_the_result_of_a_fresh_query(fuzz: Callable[[int]
     fuzz(seed)
 
 
-FIELDS, PLANNER = "replicated._fields._read_sets", "sqlite._planner"
+FIELDS, PLANNER = "contrib.replicated._fields._read_sets", "contrib.replicated.sqlite._planner"
 MUTATIONS = {
     "a missing key is no read": (
         fuzz_fields,
         Mutation(f"{FIELDS}:_RecordingTable._at", "not self._is_whole", "key in self._table"),
     ),
     "clearing writes no key": (fuzz_fields, Mutation(f"{FIELDS}:written_by", "type(old) is dict", "False")),
-    "the old row is no write": (fuzz_sql, Mutation("sqlite._read_sets:_Hook.__call__", "change.old, ", "None, ")),
+    "the old row is no write": (
+        fuzz_sql,
+        Mutation("contrib.replicated.sqlite._read_sets:_Hook.__call__", "change.old, ", "None, "),
+    ),
     "cached statements are kept": (
         fuzz_sql,
-        Mutation("sqlite._writer:Writer.apply", "self.raw.authorizer = self._authorize", "pass"),
+        Mutation("contrib.replicated.sqlite._writer:Writer.apply", "self.raw.authorizer = self._authorize", "pass"),
     ),
     "ON restricts the left table": (
         fuzz_sql,
@@ -363,11 +366,11 @@ MUTATIONS = {
     "affinity is ignored": (fuzz_sql, Mutation(f"{PLANNER}:_is_compared_as_it_is", "int | float", "()")),
     "a new schema wakes nobody": (
         fuzz_sql,
-        Mutation("sqlite._read_sets:Tracker.start_batch", "== schema", "or schema"),
+        Mutation("contrib.replicated.sqlite._read_sets:Tracker.start_batch", "== schema", "or schema"),
     ),
     "a snapshot wakes nobody": (
         fuzz_cluster,
-        Mutation("replicated._fields._machine:FieldsMachine._replace", "self._wrote()", "pass"),
+        Mutation("contrib.replicated._fields._machine:FieldsMachine._replace", "self._wrote()", "pass"),
     ),
     "old code serves clients": (
         fuzz_cluster,

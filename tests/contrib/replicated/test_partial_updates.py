@@ -13,9 +13,10 @@ from pydantic import BaseModel, Field, create_model
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.live_queries import Follower
-from zlayer_consensus._encoding.method_calls import ENCODED_ALL_SET, call_text, identity_of, without_unset
+from zlayer_consensus._encoding.method_calls import ENCODED_ALL_SET, identity_of, without_unset
 from zlayer_consensus._encoding.raft_types import EncodedCommand
 from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated._encoded_calls import call_text
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 from zlayer_consensus.errors import SessionSequenceReused
 from zlayer_consensus.testing import Cluster

@@ -1,10 +1,10 @@
-"""The replicated key-value store, which is the daemon's default application.
+"""The replicated key-value store, which a node runs with ``application = "kv"``.
 
 An embedding application can use it as well: run :data:`APPLICATION`, and use a :class:`LocalClient`. Every protocol
 uses the store through one service, which checks rights, proposes commands, and serves reads and watches.
 
 - ``_cli``, ``_simulation``: what it adds to the ``zconsensus`` command and to the simulator.
-- ``_client``, ``aio``, ``blocking``, ``_adapters``: the clients.
+- ``_client``, ``aio``, ``blocking``, ``_adapters``, ``_errors``: the clients, and their errors.
 - ``_application``, ``_setup``, ``_reports``: the store as an application, and what it adds to its node.
 - ``_calls``, ``_routes``, ``_etcd``: the protocols: our own, that for ``curl``, and etcd's.
 - ``_service``, ``_reads``, ``_watches``: the service.
@@ -28,8 +28,10 @@ __all__ = [
     "KeyValue",
     "KeyValueClient",
     "Lease",
+    "LeaseLost",
     "LocalClient",
     "Lock",
+    "LockLost",
     "Put",
     "PutResult",
     "Range",

@@ -18,6 +18,8 @@ from ._commands import decode_result as decode_result
 from ._commands import encode as encode
 from ._commands import encode_query as encode_query
 from ._commands import load_result as load_result
+from ._errors import LeaseLost as LeaseLost
+from ._errors import LockLost as LockLost
 from ._state._machine import KeyValueMachine as KeyValueMachine
 from ._state._machine import TYPES as TYPES
 from ._model import bounds as bounds

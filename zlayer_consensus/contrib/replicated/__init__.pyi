@@ -1,32 +1,9 @@
-"""What other packages import from this one, each when it is first used. Only the names in ``__all__`` are public."""
+"""The public names. Each is loaded when it is first used."""
 
 from ._class import Replicated as Replicated
-from ._definition import declared_fields as declared_fields
-from ._definition import Definition as Definition
-from ._draft import Workspace as Workspace
 from ._index import Index as Index
-from ._machine import ClassMachine as ClassMachine
 from ._methods import command as command
 from ._methods import query as query
-from ._running import running as running
-from ._running import StoredCalls as StoredCalls
-from ._running import ValueRefused as ValueRefused
-from ._running import Timers as Timers
-from ._records import for_new_cluster as for_new_cluster
-from ._records import MIGRATION as MIGRATION
-from ._records import RecordChange as RecordChange
-from ._records import Records as Records
 from ._methods import task as task
+from ._running import Timers as Timers
 from ._running import current_task as current_task
-from ._entry import Evaluated as Evaluated
-from ._entry import EvaluatedKind as EvaluatedKind
-from ._entry import MAX_ENTRY_BYTES as MAX_ENTRY_BYTES
-from ._evaluating_machine import ChangesDiffer as ChangesDiffer
-from ._evaluating_machine import ChangesTooLarge as ChangesTooLarge
-from ._evaluating_machine import Evaluation as Evaluation
-from ._evaluating_machine import Trial as Trial
-from ._evaluating_machine import IEvaluatingMachine as IEvaluatingMachine
-from ._evaluating_machine import QUERY_THREADS as QUERY_THREADS
-from ._evaluating_machine import ThreadedQuery as ThreadedQuery
-from ._evaluating_machine import Sample as Sample
-from ._cli._log import EvaluatedEntries as EvaluatedEntries

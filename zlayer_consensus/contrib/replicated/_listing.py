@@ -7,8 +7,9 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, Final
 
-from ..._encoding.method_calls import call_text, method_in
+from ..._encoding.method_calls import method_in
 from ...errors import DomainError
+from ._encoded_calls import call_text
 from ._records import HELD_MS, PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
 from ._running import StoredCalls
 from ._schedules import NEVER_MS, Schedule

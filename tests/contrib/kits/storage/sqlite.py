@@ -13,7 +13,7 @@ from zope.interface import implementer
 
 from zlayer_consensus._encoding.raft_types import description_of
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import Evaluation
+from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated.sqlite import Database, ReplicatedDatabase
 from zlayer_consensus.storage import ApplyContext, IExecutor
 

@@ -10,8 +10,7 @@ import pytest
 
 from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.contrib import kv
-from zlayer_consensus.contrib.kv import aio, blocking
-from zlayer_consensus.errors import LockLost
+from zlayer_consensus.contrib.kv import LockLost, aio, blocking
 
 
 def in_event_loop(

@@ -10,8 +10,8 @@ import pytest
 
 from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.contrib import kv
-from zlayer_consensus.contrib.kv import blocking
-from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, LeaseLost, LockLost, RequestRefused
+from zlayer_consensus.contrib.kv import LeaseLost, LockLost, blocking
+from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, RequestRefused
 
 
 def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.KeyValueClient) -> None:

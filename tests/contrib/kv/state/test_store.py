@@ -14,7 +14,7 @@ import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
-from zlayer_consensus._util.ordered_map import OrderedMap
+from zlayer_consensus.contrib._ordered_map import OrderedMap
 from zlayer_consensus.contrib.kv import MAX_RANGE_KEYS, KeyValue, KeyValueMachine
 from zlayer_consensus.contrib.kv._state._store import Store
 from zlayer_consensus.errors import DomainError

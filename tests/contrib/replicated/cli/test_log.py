@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from tests.kits.cli import MEMBERSHIP, config, log_in, write
 from zlayer_consensus._encoding import cbor
 from zlayer_consensus.cli import program
-from zlayer_consensus.contrib.replicated import Evaluated, EvaluatedKind
+from zlayer_consensus.contrib.replicated._entry import Evaluated, EvaluatedKind
 from zlayer_consensus.node._execution._replies import kept_result
 from zlayer_consensus.raft import Entry, EntryKind, Membership
 

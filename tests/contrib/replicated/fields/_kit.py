@@ -10,8 +10,8 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import Evaluation
 from zlayer_consensus.contrib.replicated._definition import definition_of
+from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated._fields import FieldsMachine, describe_changes
 from zlayer_consensus.contrib.replicated._records import split_changes
 from zlayer_consensus.storage import ApplyContext

@@ -23,7 +23,7 @@ from tests import ROOT
 from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus._util.threads import Interrupted
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import ChangesTooLarge
+from zlayer_consensus.contrib.replicated._evaluating_machine import ChangesTooLarge
 from zlayer_consensus.contrib.replicated._fields import describe_changes
 
 from ._kit import CONTEXT, Member, Scripted, outcome, restore

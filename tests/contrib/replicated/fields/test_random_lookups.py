@@ -15,8 +15,7 @@ import pytest
 
 import zlayer_consensus as zc
 from zlayer_consensus._calls.read_sets import EVERYTHING, ReadSet
-from zlayer_consensus._util import ordered_map
-from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib import _ordered_map, replicated
 from zlayer_consensus.contrib.replicated._fields import _changes, _machine
 
 from ._kit import Member, Scripted, execute
@@ -165,7 +164,7 @@ class _Follower(Member):
 
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=pytest.mark.slow) for n in range(2, 8))])
 def test_random_lookups_equal_plain_python_through_refusals_restores_and_deploys(seed: int, monkeypatch: Any) -> None:
-    monkeypatch.setattr(ordered_map, "_LEAF", 4)
+    monkeypatch.setattr(_ordered_map, "_LEAF", 4)
     monkeypatch.setattr(_machine, "_INDEXED_PER_STEP", 5)
     if seed % 2:  # so that small collections take the ways of large ones
         monkeypatch.setattr(_changes, "_MAX_ITEMS", 3)

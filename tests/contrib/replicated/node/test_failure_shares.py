@@ -13,7 +13,7 @@ from tests.contrib.kits.simulated_nodes.deploys import Account, Database, Deploy
 from tests.kits.storage.executor import HeldExecutor
 from zlayer_consensus._encoding.typed import TypedCodec
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import Sample
+from zlayer_consensus.contrib.replicated._evaluating_machine import Sample
 from zlayer_consensus.contrib.replicated._node._failure_shares import AT_ONE_MEMBER, fails_too_often, updated_shares
 from zlayer_consensus.errors import ConversionError, is_too_large
 from zlayer_consensus.status import ReleaseStatus

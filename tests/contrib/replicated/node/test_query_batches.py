@@ -12,7 +12,7 @@ import zlayer_consensus as zc
 from tests.contrib.kits.simulated_nodes.classes import ClassTestCase
 from tests.contrib.kits.storage.sqlite import HeldExecutor
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import QUERY_THREADS
+from zlayer_consensus.contrib.replicated._evaluating_machine import QUERY_THREADS
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase, _jobs
 
 RUNS: list[int] = []

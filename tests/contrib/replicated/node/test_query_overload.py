@@ -13,7 +13,7 @@ import zlayer_consensus as zc
 from tests.contrib.kits.simulated_nodes.classes import ClassTestCase, TimedExecutor, spend
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import QUERY_THREADS
+from zlayer_consensus.contrib.replicated._evaluating_machine import QUERY_THREADS
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 RUNS: list[float] = []

@@ -14,7 +14,7 @@ from tests.contrib.kits.simulated_nodes.classes import processor_of
 from tests.contrib.kits.simulated_nodes.deploys import BALANCE, Account, Database, DeployTestCase, release_of
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.contrib.replicated import Trial
+from zlayer_consensus.contrib.replicated._evaluating_machine import Trial
 from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
 
 

@@ -19,7 +19,7 @@ from tests.contrib.kits.storage.sqlite import (
     start_query,
 )
 from zlayer_consensus import ApplyContext, DomainError
-from zlayer_consensus.contrib.replicated import Evaluation
+from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 

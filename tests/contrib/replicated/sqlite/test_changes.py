@@ -26,7 +26,7 @@ from tests.contrib.kits.storage.sqlite import (
     start_query,
 )
 from zlayer_consensus._util.threads import Interrupted
-from zlayer_consensus.contrib.replicated import ChangesDiffer, ChangesTooLarge, Evaluation
+from zlayer_consensus.contrib.replicated._evaluating_machine import ChangesDiffer, ChangesTooLarge, Evaluation
 from zlayer_consensus.contrib.replicated._records import split_changes
 from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.contrib.replicated.sqlite._changes import describe_changes

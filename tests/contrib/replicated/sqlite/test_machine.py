@@ -23,7 +23,7 @@ from twisted.internet.defer import CancelledError, Deferred, execute, succeed
 
 from tests.contrib.kits.storage.sqlite import HeldExecutor, apply, damage_index, fill_disk, other_library, start_query
 from zlayer_consensus import ConfigError, DomainError, Overloaded
-from zlayer_consensus.contrib.replicated import Evaluation
+from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated._records import join_changes
 from zlayer_consensus.contrib.replicated.sqlite import Database, _contents, _jobs, _workspace
 from zlayer_consensus.contrib.replicated.sqlite._changes import Section, StatementEncoder

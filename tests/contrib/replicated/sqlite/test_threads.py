@@ -18,7 +18,7 @@ from twisted.trial.unittest import TestCase
 
 from tests.contrib.kits.storage.sqlite import apply, database_class, evaluate, migration_of, start_query
 from zlayer_consensus._util.threads import Interrupted, interrupt
-from zlayer_consensus.contrib.replicated import Evaluation
+from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.storage import ThreadExecutor
 

@@ -1,4 +1,5 @@
-"""What ``_aio`` and ``_blocking`` have in common.
+"""What ``aio`` and ``blocking`` have in common.
 
 - ``store``, ``coordination``: the bases of the clients, and of their leases and locks.
+- ``iterators``: their methods that yield.
 """

@@ -9,7 +9,6 @@ from typing import Annotated, Any, Final, cast
 import attrs
 import msgspec
 
-from ...._calls.iterators import raises_if_resumed
 from ...._calls.timeouts import check_timeout
 from ....client import JSON, CallResponse, Calls, ClusterCalls, Request, Retry, json_as
 from ....errors import DomainError
@@ -39,6 +38,7 @@ from .._model import (
     to_bytes,
 )
 from .._validation import validate
+from ._iterators import raises_if_resumed
 
 V3_HEADERS: Final = {**JSON, "X-ZLayer-Errors": "native"}
 _FIRST_KEY: Final = b"\0"

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from twisted.internet.defer import Deferred
 
 from ...._access.rights import ANYBODY
-from ...._calls.local_retries import ClockTiming, retry
+from ...._calls.clock_timing import ClockTiming
 from ...._calls.retries import retry_delays
 from ...._calls.waiting import Slots, reply_margin
 from ...._util.deferreds import for_caller
@@ -18,6 +18,7 @@ from ....errors import ClientClosed, OutcomeUnknown, Overloaded
 from .._model import Command, KeepAlive, Range, RangeResult, Result, TimeToLive, Watch
 from ._backend import OpenWatch
 from ._base import BaseKeyValueClient
+from ._retry import retry
 
 if TYPE_CHECKING:
     from ....node import ConsensusNode

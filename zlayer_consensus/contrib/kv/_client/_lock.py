@@ -15,11 +15,11 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.python.failure import Failure
 
-from ...._calls.iterators import raises_if_resumed
 from ...._calls.timeouts import check_timeout
 from ...._util.deferreds import for_caller
 from ....client import EndSignal
-from ....errors import ConsensusError, DeadlineExceeded, DomainError, LeaseLost, LockLost
+from ....errors import ConsensusError, DeadlineExceeded, DomainError
+from .._errors import LeaseLost, LockLost
 from .._model import (
     Compare,
     Comparison,
@@ -35,6 +35,7 @@ from .._model import (
     to_bytes,
 )
 from ._backend import Backend
+from ._iterators import raises_if_resumed
 from ._lease import Lease
 from ._lock_watch import is_deleted
 from ._watch import has_event
@@ -95,7 +96,7 @@ class Lock:
     for one name exclude each other, also in one client. An object is used for one acquisition only.
 
     ``async with`` acquires the lock, and releases it at the end of the block. The block is **not interrupted** if the
-    lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`. :meth:`run` cancels its work instead.
+    lock is lost, but it then ends with :exc:`~.LockLost`. :meth:`run` cancels its work instead.
     """
 
     def __init__(self, backend: Backend, name: bytes, value: bytes, ttl: int, timeout: float | None) -> None:
@@ -207,7 +208,7 @@ class Lock:
         return Deferred.fromCoroutine(run())
 
     def when_ended(self) -> Deferred[ConsensusError | None]:
-        """Return a new Deferred that fires with a :exc:`~zlayer_consensus.errors.LockLost` when the lock is lost.
+        """Return a new Deferred that fires with a :exc:`~.LockLost` when the lock is lost.
 
         It fires with None when the lock is released.
         """

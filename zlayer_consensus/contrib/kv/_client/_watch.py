@@ -10,13 +10,13 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from ...._calls.iterators import raises_if_resumed
 from ...._calls.timeouts import check_timeout
 from ...._util.deferreds import for_caller
 from ....client import EndSignal
 from ....errors import DeadlineExceeded, DomainError, RequestRefused
 from .._model import Event, Range, Watch
 from ._backend import Backend, OpenWatch
+from ._iterators import raises_if_resumed
 
 
 class WatchStream:

@@ -15,7 +15,7 @@ from itertools import takewhile
 from operator import itemgetter
 from typing import Final
 
-from ...._util.ordered_map import OrderedMap
+from ..._ordered_map import OrderedMap
 
 Event = tuple[int, bytes, bytes | None, bytes | None]
 """Revision, key, record before, record after. A record is None if the key did not exist. A plain tuple, because the

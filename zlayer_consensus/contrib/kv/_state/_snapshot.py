@@ -16,7 +16,7 @@ import struct
 from collections.abc import Generator, Iterator
 from typing import Any, Final
 
-from ...._util.ordered_map import OrderedMap
+from ..._ordered_map import OrderedMap
 from .. import _plain
 from ._history import Event
 from ._leases import Lease

@@ -11,8 +11,8 @@ from heapq import merge
 from operator import itemgetter
 from typing import Final
 
-from ...._util.ordered_map import OrderedMap
 from ....errors import DomainError
+from ..._ordered_map import OrderedMap
 from .._model import MAX_RANGE_KEYS, MAX_RESULT_BYTES, RECORD_HEAD
 from ._history import Event, History
 from ._leases import Leases

@@ -6,9 +6,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from ...._adapters.process import this_process
-from ....aio._cluster import ClusterMethods, async_call, async_generator
+from ....aio._cluster import ClusterMethods, async_call
 from ... import kv
 from .. import Keys, RemoteKeys
+from .._adapters.iterators import async_generator
 from .._adapters.store import BaseClient, BaseLocalClient
 
 if TYPE_CHECKING:

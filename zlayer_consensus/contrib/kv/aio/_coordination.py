@@ -10,11 +10,13 @@ from typing import Any, Final, Self, TypeVar
 from twisted.internet.defer import Deferred
 from twisted.internet.task import LoopingCall
 
-from ...._adapters.methods import Proxy, async_iterator, async_method, bind
+from ...._adapters.methods import Proxy, async_method, bind
 from ...._util.functions import with_fields_of
-from ....errors import ConsensusError, LockLost
+from ....errors import ConsensusError
 from ... import kv
 from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._adapters.iterators import async_iterator
+from .._errors import LockLost
 
 _T = TypeVar("_T")
 _LOOP_CHECK_SECONDS: Final = 1.0
@@ -117,7 +119,7 @@ class Lease(BaseLease, _Block):
         await self._reactor.acall(lambda: self._target.abandon(reason))
 
     async def when_ended(self) -> ConsensusError | None:
-        """Wait until the lease ends. Return a :exc:`~zlayer_consensus.errors.LeaseLost`, or None if it was revoked."""
+        """Wait until the lease ends. Return a :exc:`~.LeaseLost`, or None if it was revoked."""
         return await self._reactor.acall(self._target.when_ended)
 
     async def __aenter__(self) -> Self:
@@ -128,7 +130,7 @@ class Lease(BaseLease, _Block):
 class Lock(BaseLock, _Block):
     """A :class:`~zlayer_consensus.contrib.kv.Lock` for ``async with``.
 
-    The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
+    The block is not interrupted if the lock is lost, but it then ends with :exc:`~.LockLost`.
     """
 
     release = async_method(kv.Lock.release)
@@ -176,7 +178,7 @@ class Lock(BaseLock, _Block):
             return False
 
     async def when_ended(self) -> ConsensusError | None:
-        """Wait until the lock ends. Return a :exc:`~zlayer_consensus.errors.LockLost`, or None if it was released."""
+        """Wait until the lock ends. Return a :exc:`~.LockLost`, or None if it was released."""
         return await self._reactor.acall(self._target.when_ended)
 
     async def __aenter__(self) -> Self:

@@ -6,10 +6,11 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self, overload
 
 from ...._adapters.process import this_process
-from ....blocking._cluster import ClusterMethods, blocking_call, blocking_generator
+from ....blocking._cluster import ClusterMethods, blocking_call
 from ....client import run_blocking
 from ... import kv
 from .. import Keys, RemoteKeys
+from .._adapters.iterators import blocking_generator
 from .._adapters.store import BaseClient, BaseLocalClient
 
 if TYPE_CHECKING:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Self
 
-from ...._adapters.methods import bind, blocking_iterator, blocking_method
+from ...._adapters.methods import bind, blocking_method
 from ...._util.functions import with_fields_of
 from ....errors import ConsensusError
 from ... import kv
 from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
+from .._adapters.iterators import blocking_iterator
 
 
 class WatchStream(BaseWatchStream):
@@ -71,7 +72,7 @@ class Lease(BaseLease):
         self._reactor.call(lambda: self._target.abandon(reason))
 
     def when_ended(self) -> ConsensusError | None:
-        """Wait until the lease ends. Return a :exc:`~zlayer_consensus.errors.LeaseLost`, or None if it was revoked."""
+        """Wait until the lease ends. Return a :exc:`~.LeaseLost`, or None if it was revoked."""
         return self._reactor.call(self._target.when_ended)
 
     def __enter__(self) -> Self:
@@ -84,7 +85,7 @@ class Lease(BaseLease):
 class Lock(BaseLock):
     """A :class:`~zlayer_consensus.contrib.kv.Lock` for ``with``.
 
-    The block is not interrupted if the lock is lost, but it then ends with :exc:`~zlayer_consensus.errors.LockLost`.
+    The block is not interrupted if the lock is lost, but it then ends with :exc:`~.LockLost`.
     """
 
     release = blocking_method(kv.Lock.release)
@@ -101,7 +102,7 @@ class Lock(BaseLock):
         return self
 
     def when_ended(self) -> ConsensusError | None:
-        """Wait until the lock ends. Return a :exc:`~zlayer_consensus.errors.LockLost`, or None if it was released."""
+        """Wait until the lock ends. Return a :exc:`~.LockLost`, or None if it was released."""
         return self._reactor.call(self._target.when_ended)
 
     def __enter__(self) -> Self:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from ...._encoding.method_calls import OWN_PREFIX, method_in, without_types
+from ...._encoding.method_calls import method_in
 from ...._seam import amount, open_reply, plain
 from ....errors import CallFailed, for_python
+from .._encoded_calls import OWN_PREFIX, without_types
 from .._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, decode_calls, migrations_in
 
 

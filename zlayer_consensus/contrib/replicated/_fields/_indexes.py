@@ -9,7 +9,7 @@ from typing import Any, Final, TypeAlias
 
 from ...._encoding import cbor
 from ...._encoding.plain import CBOR_DEPTH, unwrap
-from ...._util.ordered_map import OrderedMap
+from ..._ordered_map import OrderedMap
 from .._index import DeclaredIndex, Entry, Lookup
 from .._sorting import columns_of, sortable, sortable_key
 

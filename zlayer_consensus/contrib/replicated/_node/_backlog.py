@@ -8,10 +8,11 @@ from itertools import islice
 from math import inf
 from typing import Final
 
-from ...._encoding.method_calls import OWN_PREFIX, method_in
+from ...._encoding.method_calls import method_in
 from ...._seam import LATER, TOO_MANY_COMMANDS, Backlog, NodeContext, Proposal
 from ....node import ProblemKind
 from ....raft import NewEntry
+from .._encoded_calls import OWN_PREFIX
 
 TASK_COMMANDS: Final = (f"{OWN_PREFIX}start_task", f"{OWN_PREFIX}end_task")
 

@@ -6,8 +6,8 @@ from typing import Final
 
 from twisted.logger import Logger
 
-from ...._encoding.method_calls import call_text
 from ....errors import DomainError
+from .._encoded_calls import call_text
 
 _WITHOUT_EVENTS: Final = Logger(namespace="zlayer_consensus.node")
 

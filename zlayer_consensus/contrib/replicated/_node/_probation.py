@@ -29,11 +29,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ...._encoding.method_calls import OWN_PREFIX
 from ...._seam import NodeContext, Part, call_failed, describe
 from ....errors import DomainError, StorageFull, UnknownCall, is_too_large
 from ....raft import RaftCore
 from ....status import ReleaseStatus
+from .._encoded_calls import OWN_PREFIX
 from .._evaluating_machine import ChangesTooLarge, IEvaluatingMachine, Sample, Trial, Verdicts
 from ._failure_shares import AT_ONE_MEMBER, LEAST_SHARE, RECENT_CALLS, fails_too_often, updated_shares
 from ._problems import still_running_error

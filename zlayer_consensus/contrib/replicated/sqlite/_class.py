@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, ClassVar
 
-from .. import Replicated, command, declared_fields, query, running
+from .._class import Replicated
+from .._definition import declared_fields
+from .._methods import command, query
+from .._running import running
 from ._console import run_sql
 from ._database import Database, Migration, check_migration, is_additive
 

@@ -10,7 +10,7 @@ import apsw
 from twisted.internet.defer import Deferred
 
 from ...._calls.read_sets import ANY_WRITE, EVERYTHING, MAX_WRITTEN, ReadSet
-from .. import RecordChange
+from .._records import RecordChange
 from ._connections import Handle, Reader
 from ._database import Database, Parameters, Rows
 from ._jobs import Jobs

@@ -24,7 +24,7 @@ class Databases(CliPlugin):
         if state_kind != "sqlite":
             return None
 
-        from ... import EvaluatedEntries
+        from ..._cli._log import EvaluatedEntries
 
         return EvaluatedEntries(_describe_changes, with_changes)
 

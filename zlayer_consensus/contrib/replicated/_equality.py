@@ -10,9 +10,9 @@ from typing import Any, Final
 
 import attrs
 
-from ..plain import CONTAINERS, MAPPINGS, Walk, dumps, real, wrap
-from ..times import standard_time
-from ._forms import ANY, Container, FixedTuple, Form, Optional, Record, Union
+from ..._encoding.plain import CONTAINERS, MAPPINGS, Walk, dumps, real, wrap
+from ..._encoding.times import standard_time
+from ..._encoding.typed import ANY, Container, FixedTuple, Form, Optional, Record, Union
 
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MICROSECOND: Final = dt.timedelta(microseconds=1)
