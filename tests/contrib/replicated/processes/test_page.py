@@ -17,6 +17,7 @@ from zlayer_consensus import CallFailed, blocking
 @pytest.mark.slow
 class DataTests(BrowserTestCase):
     def press(self, label: str) -> None:
+        self.wait_until(lambda: label in self.text("data"))  # the page loads this part later
         buttons = self.browser.find_elements("css selector", "#data button")
         next(each for each in buttons if each.text == label).click()
 

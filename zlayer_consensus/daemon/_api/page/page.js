@@ -299,6 +299,8 @@ function showTasks(tasks, isLeader) {
   write(find("task-errors"), errors.join("\n"));
 }
 
+let dataBrowser;
+
 function showApplication({ application_status: added = {}, node, members, seconds }) {
   const { methods = {}, tasks = {}, role, pending_timers, waiting_queries, state_bytes } = members.find((each) => each.id === node)?.status ?? {};
   const ofClass = state_bytes == null ? {} : { pending_timers, waiting_queries, state_bytes };
@@ -307,7 +309,8 @@ function showApplication({ application_status: added = {}, node, members, second
     .filter(([, value]) => typeof value !== "object");
   showMethods(methods, node, seconds);
   showTasks(tasks, role === "leader");
-  find("data").hidden = state_bytes == null;
+  // Only replicated classes have this field, and a script that shows their data.
+  if (state_bytes != null) dataBrowser ??= import("../v1/fields/browser.js");
   const list = find("application-fields");
   find("application-status").hidden = !fields.length && find("methods").hidden;
   list.hidden = !fields.length;

@@ -1,7 +1,7 @@
 // Shows the data of a class, read-only, through the routes of "zconsensus replicated fields", "sql" and "timers".
 // Nothing is fetched until the user asks for it, and all of it goes into the document as text.
 
-import { authorization, forgetToken } from "./stream.js";
+import { authorization, forgetToken } from "../../ui/stream.js";
 
 const PAGE = 20; // items or rows
 const CALLS = 10; // of each method
@@ -111,7 +111,45 @@ async function findSources() {
   }
 }
 
-// The view.
+// The view. The page's security policy does not allow markup in a string, so each element is made here.
+
+function element(tag, attributes, ...children) {
+  const made = make(tag, ...children);
+  for (const [name, value] of Object.entries(attributes)) made.setAttribute(name, value);
+  return made;
+}
+
+const quietButton = (id, text) => element("button", { id, class: "quiet", type: "button" }, text);
+
+document.head.append(element("link", { rel: "stylesheet", href: new URL("browser.css", import.meta.url) }));
+
+find("data").append(
+  element("h2", { id: "data-title" }, "Data"),
+  element("button", { id: "data-open", type: "button" }, "Show the data"),
+  element("nav", { id: "data-sources", "aria-labelledby": "data-title" }),
+  element(
+    "form",
+    { id: "data-search", hidden: "" },
+    element("input", { id: "data-key", "aria-label": "Key", placeholder: "Key", autocomplete: "off", spellcheck: "false" }),
+    make("button", "Find"),
+  ),
+  element("p", { id: "data-error", role: "status" }),
+  quietButton("data-token", "Use another token"),
+  element(
+    "div",
+    { id: "data-page", hidden: "" },
+    make("div", element("table", { id: "data-rows", "aria-labelledby": "data-title" })),
+    make(
+      "footer",
+      element("p", { id: "data-note" }),
+      quietButton("data-reload", "Reload"),
+      quietButton("data-previous", "Previous"),
+      quietButton("data-next", "Next"),
+    ),
+  ),
+);
+find("data-token").hidden = true;
+find("data").hidden = false;
 
 let latest = 0; // counts requests, so that a late response does not replace a newer one
 
