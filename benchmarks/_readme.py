@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import re
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -19,6 +21,8 @@ __all__ = ["pages"]
 _README: Final = ROOT / "README.md"
 _MANUAL_PAGES: Final = (ROOT / "docs/tutorials/toolkit.rst", ROOT / "docs/concepts/performance.rst")
 """The pages that say, like the README, how much faster streams are."""
+_SERVICES: Final = ROOT / "docs/contrib/services.csv"
+"""The summary of the bundled applications beside PostgreSQL and etcd."""
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
@@ -29,9 +33,15 @@ def pages(results: Mapping[str, Any]) -> dict[Path, str]:
     :raises LookupError: if a result is missing.
     """
     texts = {path: _with_gain_of_streams(path, results) for path in (_README, *_MANUAL_PAGES)}
-    for lines in (_beside_libraries(results), _beside_services(results)):
-        texts[_README] = _with_table(texts[_README], lines)
+    texts[_README] = _with_table(texts[_README], _beside_libraries(results))
+    texts[_SERVICES] = _as_csv(_beside_services(results))
     return texts
+
+
+def _as_csv(lines: list[list[str]]) -> str:
+    text = io.StringIO()
+    csv.writer(text, lineterminator="\n").writerows(lines)
+    return text.getvalue()
 
 
 def _with_gain_of_streams(path: Path, results: Mapping[str, Any]) -> str:
@@ -115,7 +125,6 @@ def _beside_services(results: Mapping[str, Any]) -> list[list[str]]:
             OURS,
             *(row["cluster"].rpartition(".")[0] for row in peers),
         ],
-        ["---"] * 4,
         ["A class's writes per second: 1 / 256 callers", *of_class("payment", "statements")],
         ["The same, against a stored function", *of_class("payment", "stored function")],
         ["A class's reads", *of_class("lookup", "statements")],

@@ -285,7 +285,7 @@ def main() -> None:
     """Make the image, then deploy clusters."""
     with tempfile.TemporaryDirectory() as directory:
         image = Image(Path(directory, "root"), DEPLOY / "Containerfile")
-        site = image.extended(DEPLOY / "Containerfile.fastapi")
+        site = image.extended(DEPLOY / "contrib" / "Containerfile.fastapi")
         private_network()
         for scenario, used in ((compose, image), (kubernetes, site), (systemd, image)):
             print(f"\n--- {scenario.__doc__}", flush=True)

@@ -5,15 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-import shutil
-import ssl
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
-from urllib.error import HTTPError, URLError
-from urllib.parse import quote
+from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
 import pytest
@@ -22,13 +17,8 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests import DOCS
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from tests.kits.system import free_ports
-from zlayer_consensus.tls import CertificateAuthority
-
-DEPLOY: Final = DOCS / "deploy"
-MISSING: Final = "" if shutil.which("prometheus") else "Prometheus is not installed; on Debian: apt install prometheus"
+from tests.kits.applications import keys
+from tests.kits.real_nodes.prometheus import CLASS_ROW, DEPLOY, MISSING, STORE_ROW, PrometheusTestCase, panels_by_row
 
 _LABELS = 'instance="a", job="zconsensus"'
 CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
@@ -164,81 +154,10 @@ class DashboardTests(SynchronousTestCase):
 
 
 @pytest.mark.slow
-class PrometheusTests(ProcessesTestCase):
-    """Runs a cluster as the documentation describes: with TLS, and with Prometheus as a client without permissions."""
-
-    if MISSING:
-        skip = MISSING
-
-    def start(self, application: str) -> None:
-        self.cluster = self.new_cluster(token="t" * 32, application=application)
-        directory = Path(self.cluster.directory)
-        self.cluster.prepare(3)
-        certificates = Path(self.cluster.certificates)
-        CertificateAuthority(str(certificates)).issue({"clients": ["127.0.0.1"]})
-        own = certificates / "clients"
-        token = directory / "token"
-        token.touch(0o600)
-        token.write_text("p" * 32, encoding="ascii")
-        for node in self.cluster.nodes.values():
-            with Path(node.directory, "node.toml").open("a", encoding="utf-8") as config:
-                config.write(f'[tls.client]\ncertificate = "{own}/certificate.pem"\nkey = "{own}/key.pem"\n')
-                config.write(f'[clients.prometheus]\ntoken = "{token}"\n')
-            self.cluster.restart(node.node_id)
-        self.context = ssl.create_default_context(cafile=str(own / "authority.pem"))
-        self.start_prometheus(directory, own / "authority.pem", token)
-
-    def start_prometheus(self, directory: Path, authority: Path, token: Path) -> None:
-        """Run Prometheus with the configuration and the rules of the documentation, but faster."""
-        config = (DEPLOY / "prometheus.yml").read_text(encoding="utf-8")
-        targets = json.dumps([node.client_address for node in self.cluster.nodes.values()])
-        for pattern, value in (
-            (r"(?m)targets: .*$", f"targets: {targets}"),
-            (r"(?m)ca_file: .*$", f"ca_file: {authority}"),
-            (r"(?m)credentials_file: .*$", f"credentials_file: {token}"),
-            (r"scrape_interval: 15s", "scrape_interval: 500ms"),
-            (r"evaluation_interval: 15s", "evaluation_interval: 500ms"),
-        ):
-            config, found = re.subn(pattern, value, config)
-            self.assertEqual(found, 1, pattern)
-        (directory / "prometheus.yml").write_text(config, encoding="utf-8")
-        rules = (DEPLOY / "alerts.yml").read_text(encoding="utf-8")
-        (directory / "alerts.yml").write_text(re.sub(r"for: \w+", "for: 0s", rules), encoding="utf-8")
-        (port,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{port}/api/v1"
-        with Path(directory, "log").open("wb") as log:
-            prometheus = subprocess.Popen(
-                ["prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=series",
-                 f"--web.listen-address=127.0.0.1:{port}"],
-                cwd=directory, stdout=log, stderr=log,
-            )  # fmt: skip
-        self.addCleanup(prometheus.wait)
-        self.addCleanup(prometheus.kill)
-
-    def get(self, path: str) -> Any:
-        """Send a request to Prometheus's API, and return the data in the response."""
-        with urlopen(self.url + path, timeout=WAIT_TIMEOUT) as response:
-            return json.load(response)["data"]
-
-    def query(self, expression: str) -> list[Any]:
-        found: list[Any] = self.get("/query?query=" + quote(expression))["result"]
-        return found
-
-    def firing(self) -> set[str]:
-        return {each["labels"]["alertname"] for each in self.get("/alerts")["alerts"] if each["state"] == "firing"}
-
-    def wait_until(self, what: str, condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while True:
-            with contextlib.suppress(URLError):  # Prometheus has just been started
-                if condition():
-                    return
-            self.assertLess(time.monotonic(), deadline, what)
-            time.sleep(0.1)
-
+class PrometheusTests(PrometheusTestCase):
     def send_requests(self) -> None:
         """Send a write, a read and an invalid request to the cluster."""
-        url = f"https://{self.cluster.nodes[1].client_address}/v1/kv/"
+        url = f"https://{self.cluster.nodes[1].client_address}/v1/keys/"
         headers = {"Authorization": "Bearer " + "t" * 32}
         for method, key in (("PUT", "key"), ("GET", "key"), ("GET", "")):
             body = b"value" if method == "PUT" else None
@@ -248,40 +167,10 @@ class PrometheusTests(ProcessesTestCase):
             ):
                 pass
 
-    def check_dashboard(self, is_for_class: bool, send: Callable[[], object]) -> None:
-        """Check the panels of the last row, which is for a class, or all others."""
-        self.wait_until("all members are ready", lambda: self.query("sum(zconsensus_ready) == 3"))
-        dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
-        last_row = max(panel["gridPos"]["y"] for panel in dashboard["panels"] if panel["type"] == "row")
-        empty = {
-            target["expr"].replace("$job", "zconsensus").replace("$__rate_interval", "1m")
-            for panel in dashboard["panels"]
-            for target in panel.get("targets", ())
-            if (panel["gridPos"]["y"] > last_row) == is_for_class
-        }
-        self.assertTrue(empty)
-
-        def all_have_results() -> bool:
-            send()
-            empty.difference_update([each for each in empty if self.query(each)])
-            return not empty
-
-        self.wait_until(f"these queries have a result: {empty}", all_have_results)
-
-    def test_dashboard_shows_the_methods_of_a_class_and_a_bug_fires_an_alert(self) -> None:
-        def send() -> None:
-            url = f"https://{self.cluster.nodes[1].client_address}/v1/calls/add"
-            headers = {"Authorization": "Bearer " + "t" * 32, "Content-Type": "application/json"}
-            with contextlib.suppress(HTTPError):
-                urlopen(Request(url, b'{"number": 7}', headers), context=self.context).close()
-
-        self.start("tests.contrib.kits.simulated_nodes.classes:Ledger")
-        self.check_dashboard(True, send)
-        self.wait_until("the bug is reported", lambda: "ZconsensusCallsFail" in self.firing())
-
     def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
-        self.start("kv")
-        self.check_dashboard(False, self.send_requests)
+        self.start(keys.NAME)
+        rows = [panels for title, panels in panels_by_row().items() if title not in (STORE_ROW, CLASS_ROW)]
+        self.check_dashboard([panel for panels in rows for panel in panels], self.send_requests)
         down = {"ZconsensusMemberDown", "ZconsensusNoLeader", "ZconsensusNoQuorum"}
         self.wait_until("the alerts are silent", lambda: not self.firing() & down)
         self.cluster.kill(1)

@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from textwrap import dedent
 
 from tests import DOCS, ROOT
 
-PAGES = {"README": ROOT / "README.md", **{path.stem: path for path in DOCS.rglob("*.rst")}}
-# Two pages have this name.
-PAGES["command-line"] = DOCS / "reference" / "command-line.rst"
-PAGES["contrib/command-line"] = DOCS / "contrib" / "command-line.rst"
+
+def is_of_contrib(page: Path) -> bool:
+    return page.parent.name == "contrib"
+
+
+def _pages() -> dict[str, Path]:
+    """Return the pages by their names. One of contrib that has the name of another page is ``contrib/NAME``."""
+    pages = {"README": ROOT / "README.md"}
+    for path in sorted(DOCS.rglob("*.rst"), key=is_of_contrib):
+        is_namesake = is_of_contrib(path) and path.stem in pages
+        pages[f"contrib/{path.stem}" if is_namesake else path.stem] = path
+    return pages
+
+
+PAGES = _pages()
 
 
 def blocks(page: str) -> Iterator[tuple[str, str]]:

@@ -72,7 +72,7 @@ class Member:
             },
         }
         self._config.mkdir(parents=True)
-        shutil.copy(DOCS / "deploy" / "patroni.yml", self._config)
+        shutil.copy(DOCS / "deploy" / "contrib" / "patroni.yml", self._config)
         # Patroni reads the files in alphabetical order, and the last one wins.
         (self._config / "test.yml").write_text(json.dumps(settings), encoding="utf-8")
 

@@ -1,4 +1,4 @@
-"""The code writes and reads exactly the bytes of the example in docs/internals/snapshot-format.rst."""
+"""The code writes and reads exactly the bytes of the example in docs/contrib/bundled-formats.rst."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zlayer_consensus.storage import ApplyContext, FileStateMachine, InlineExecu
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-PAGE = DOCS / "internals" / "snapshot-format.rst"
+PAGE = DOCS / "contrib" / "bundled-formats.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)
 
 
@@ -41,7 +41,7 @@ class DocumentedExampleTests(SnapshotTestCase):
 
     def test_snapshot_files_match_the_documented_example(self) -> None:
         """A change of the format needs a new version and a new example."""
-        example = PAGE.read_text().split("\nAn example\n", 1)[1].split("\nAssumptions and limits\n", 1)[0]
+        example = PAGE.read_text().split("\nAn example\n", 1)[1]
         for name, block in zip(("0", "manifest"), example.split(".. code-block:: text\n\n")[1:], strict=True):
             shown = bytes.fromhex("".join(HEX.findall(block)))
             self.assertEqual(self.files.read(f"/data/snap/3-1/{name}", 0, 10_000).hex(" "), shown.hex(" "), name)
