@@ -210,6 +210,13 @@ class RefusedChangeTests(TestCase):
         leader.change("change", AddLearner(member(4)))
         self.assertIsInstance(leader.refused["change"], TransferInProgress)
 
+    def test_learner_whose_last_heartbeat_got_no_reply_is_not_promoted(self) -> None:
+        """It has the whole log, and has not been silent for long. But the sole voter would lose its quorum."""
+        cluster, leader = elected_cluster(1, 2)
+        cluster[2].crash()
+        cluster.advance(1.0)
+        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
+
 
 class RemovedLeaderTests(TestCase):
     def test_refusal_does_not_name_a_leader_that_was_removed(self) -> None:
@@ -449,6 +456,20 @@ class RemovalTests(TestCase):
         cluster.advance(20.0)
         self.assertEqual((cluster[2].role, cluster[2].core.term), (Role.LEADER, 2))
 
+    def test_node_learns_of_a_removal_that_is_committed_after_its_restart(self) -> None:
+        cluster, leader = elected_cluster(3, 4)
+        cluster[2].hold_disk = True
+        cluster[3].hold_disk = True
+        leader.change("remove", RemoveLearner(4))
+        cluster.advance(0.3)
+        cluster[4].restart()
+        cluster.advance(0.5)
+        self.assertFalse(cluster[4].removed)
+
+        cluster[2].hold_disk = False
+        cluster.advance(1.0)
+        self.assertTrue(cluster[4].removed)
+
 
 class HoldingBackTests(TestCase):
     def test_member_that_has_not_replied_for_an_election_timeout_holds_back_the_levels(self) -> None:
@@ -494,3 +515,50 @@ class LargeEntryTests(TestCase):
         leader.propose(*[bytes(1 << 20)] * 3)
         leader.sync()
         self.assert_promoted(cluster, leader)
+
+
+class AutomaticPromotionTests(TestCase):
+    """Node 4 is to be promoted, and catches up at a time at which the leader must not append a configuration."""
+
+    def setUp(self) -> None:
+        self.cluster, self.leader = elected_cluster(3)
+        self.leader.change("add", AddLearner(member(4), auto_promote=True))
+        self.cluster.advance(0.5)
+
+    def hold_disks(self, is_held: bool) -> None:
+        self.cluster[2].hold_disk = is_held
+        self.cluster[3].hold_disk = is_held
+
+    def assert_promotion_waits(self, leader: Node) -> None:
+        last = leader.core.last
+        self.cluster.add_blank(4)
+        self.cluster.advance(1.5)
+        self.assertTrue(leader.core.is_caught_up(4))
+        self.assertEqual(leader.core.last, last)
+
+    def assert_promoted_once_disks_work(self) -> None:
+        self.hold_disks(False)
+        self.cluster.advance(1.0)
+        self.assertIn(4, self.cluster.leader().core.committed_membership.voters)
+
+    def test_learner_is_not_promoted_before_the_last_change_is_committed(self) -> None:
+        self.hold_disks(True)
+        self.leader.change("move", ChangeAddress(2, "new:1", "new:2"))
+        self.assert_promotion_waits(self.leader)
+        self.assert_promoted_once_disks_work()
+
+    def test_learner_is_not_promoted_in_a_joint_configuration(self) -> None:
+        self.hold_disks(True)
+        self.leader.change("shrink", voters(1, 2))
+        self.assert_promotion_waits(self.leader)
+        self.assert_promoted_once_disks_work()
+
+    def test_learner_is_not_promoted_before_the_leader_has_committed_in_its_term(self) -> None:
+        """An earlier leader may have appended a configuration of which this one does not know (H-40)."""
+        self.cluster.loses = lambda each: isinstance(each.message, AppendRequest) and each.target != 4
+        self.assert_promotion_waits(self.cluster.elect(2))
+
+    def test_learner_is_not_promoted_during_a_leadership_transfer(self) -> None:
+        self.cluster.loses = lambda each: isinstance(each.message, TimeoutNowRequest)
+        self.leader.input("transfer", "transfer", 2)
+        self.assert_promotion_waits(self.leader)

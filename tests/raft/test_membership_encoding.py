@@ -37,3 +37,24 @@ class MembershipDecodingTests(SynchronousTestCase):
             self.assertIn("not among the members", self.error({**GOOD, key: [2]}))
         self.assertIn("tombstoned", self.error({**GOOD, "tombstones": [1]}))
         self.assertIn("twice", self.error({**GOOD, "members": GOOD["members"] * 2}))
+
+    def test_membership_with_an_invalid_member_is_refused(self) -> None:
+        (good,) = GOOD["members"]
+        wrong: dict[str, list[Any]] = {  # in the order of the fields
+            "node id": [0, 1 << 63, True, "1"],
+            "incarnation": [bytes(15), bytes(17), "x" * 16],
+            "peer_address": ["", "x" * 256, b"a:1"],
+            "client_address": ["x" * 256, b"a:1", None],
+            "name": ["two words", 7],
+            "former_address": ["x" * 256, b"a:1", None],
+            "planned": [0, None],
+        }
+        for position, (field, values) in enumerate(wrong.items()):
+            for value in values:
+                row = list(good)
+                row[position] = value
+                self.assertIn(field, self.error({**GOOD, "members": [row]}))
+
+    def test_membership_with_two_members_of_one_name_is_refused(self) -> None:
+        twins = Membership.initial([Member(1, bytes(16), "a:1", name="anna"), Member(2, bytes(16), "b:1", name="anna")])
+        self.assertIn("two members are called anna", self.error(twins.to_plain()))

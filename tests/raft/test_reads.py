@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
+from msgspec.structs import replace
+
 from tests.kits.raft.core_cluster import CoreCluster
 from tests.kits.raft.core_scripts import elected_cluster, voters
 from zlayer_consensus.errors import NodeStopped, NotLeader
@@ -193,6 +195,16 @@ class LeaderReadTests(TestCase):
         self.assertIsInstance(leader.refused["t"], NodeStopped)
         self.assertIsNone(leader.core.next_wake)
 
+    def test_reply_to_a_later_round_confirms_the_reads_of_earlier_rounds_too(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("read", "first")
+        leader.input("read", "second")
+        first, second = cluster.sent(HeartbeatRequest, 1, 2)
+        cluster.drop(first)
+        cluster.deliver(second)
+        cluster.deliver(*cluster.sent(HeartbeatReply, 2, 1))
+        self.assertEqual(set(leader.reads), {"first", "second"})
+
 
 class FollowerReadTests(TestCase):
     """A follower asks its leader for the read index, and gives the same guarantees (H-75)."""
@@ -369,6 +381,18 @@ class FollowerReadTests(TestCase):
         request = cluster.sent(ReadIndexRequest)[0].message
         cluster[2].input("response", 1, request, ReadIndexReply(term=0, context=request.context, index=1))
         self.assertEqual((set(cluster[2].refused), cluster[2].reads), ({"a"}, {}))
+
+    def test_distrusted_follower_does_not_confirm_its_own_read(self) -> None:
+        """It has lost entries, so it may have lost its vote for a later leader, too."""
+        cluster, leader = elected_cluster(3)
+        leader.input("heartbeat")
+        (beat,) = cluster.sent(HeartbeatRequest, 1, 2)
+        cluster.deliver(beat)
+        leader.input("response", 2, beat.message, replace(cluster.reply_to(beat), last_index=0))
+        self.assertTrue(leader.core.progress()[2].alarmed)
+
+        request = ReadIndexRequest(leader.core.term, CONTEXT, leader.core.last.index)
+        self.assertIsNone(cluster.send_request(1, 2, request))
 
 
 class LazyReadTests(TestCase):

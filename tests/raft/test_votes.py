@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import CONFIG, vote
+from tests.kits.raft.core_scripts import CONFIG, elected_cluster, vote
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     MAX_TERM,
@@ -68,6 +68,12 @@ class TermTests(TestCase):
         with self.assertRaises(InvalidMessage):
             cluster[1].core.snapshot_offered(1, 3, LogId(1, 9), cluster.now)
         self.assertEqual(cluster[1].core.term, 0)
+
+    def test_follower_adopts_a_newer_term_of_the_same_leader(self) -> None:
+        cluster, leader = elected_cluster(3)
+        term = leader.core.term + 2
+        reply = cluster.send_request(3, 1, HeartbeatRequest(term, commit=0, round=1))
+        self.assertEqual((reply.term, cluster[3].core.term), (term, term))
 
 
 class VoteTests(TestCase):

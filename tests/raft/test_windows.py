@@ -6,7 +6,7 @@ from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_disk import Disk
-from tests.kits.raft.core_scripts import numbers
+from tests.kits.raft.core_scripts import elected_cluster, numbers
 from zlayer_consensus.raft import (
     MAX_INDEX,
     MAX_TERM,
@@ -246,31 +246,44 @@ class ReplyTests(TestCase):
         )
         self.assertEqual(leader.core.progress()[3].match_index, match)
 
-    def test_replies_from_an_earlier_term_are_ignored(self) -> None:
-        """A reelected leader ignores replies to the requests that it sent in its earlier term (H-23)."""
-        cluster, leader = self.leader_with_window()
-        request = cluster.sent(AppendRequest, target=3)[0].message
-        beat = HeartbeatRequest(term=1, commit=0, round=999)
+    def test_acknowledgement_from_an_earlier_term_commits_nothing(self) -> None:
+        """Node 2 acknowledges entries that were replaced since, so only two of five voters have the new one (H-23)."""
+        cluster, leader = elected_cluster(5)
+        leader.propose(b"replaced", b"replaced too")
+        cluster.deliver(*cluster.sent(AppendRequest, 1, 2))
+        cluster.sync()
+        (late,) = cluster.sent(AppendReply, 2, 1)
+        cluster.wire.clear()
+
+        cluster.isolate(2)
+        cluster.elect(3)
+        cluster.loses = lambda each: isinstance(each.message, AppendRequest) and each.target != 3
+        cluster.elect(1)
+        self.assertEqual(leader.core.progress()[3].match_index, late.message.match)
+
+        cluster.heal()
+        cluster.wire.append(late)
+        cluster.deliver(late)
+        self.assertEqual(leader.core.progress()[2].match_index, 0)
+        self.assertLess(leader.core.commit_index, late.message.match)
+
+    def test_heartbeat_reply_from_an_earlier_term_confirms_no_read_and_raises_no_alarm(self) -> None:
+        """The rounds of each term count from 1, so an old round may have a higher number than the present one."""
+        cluster, leader = elected_cluster(3)
+        leader.input("heartbeat")
+        cluster.deliver(*cluster.sent(HeartbeatRequest, 1, 2))
+        (late,) = cluster.sent(HeartbeatReply, 2, 1)
         cluster.wire.clear()
         cluster.elect(2)
         cluster.elect(1)
-        before = leader.core.progress()[3]
-        leader.input(
-            "response",
-            3,
-            request,
-            AppendReply(
-                term=1,
-                stream=request.stream,
-                seq=request.seq,
-                success=True,
-                match=2,
-                conflict=LogId(0, 0),
-                last_index=2,
-            ),
-        )
-        leader.input("response", 3, beat, HeartbeatReply(term=1, round=999, last_index=0, commit=0))
-        self.assertEqual(leader.core.progress()[3], before)
+
+        leader.input("read", "read")
+        self.assertLessEqual(cluster.sent(HeartbeatRequest, 1, 2)[-1].message.round, late.message.round)
+        before = leader.core.progress()[2]
+        cluster.wire.append(late)
+        cluster.deliver(late)
+        self.assertEqual((leader.reads, leader.alarms), ({}, []))
+        self.assertEqual(leader.core.progress()[2], before)
 
     def test_next_index_stays_in_range_for_any_conflict_hint(self) -> None:
         """Whatever position a refusal names, the next index stays within (match index, last index + 1] (H-26)."""
