@@ -48,6 +48,15 @@ def test_help_without_plugins_lists_only_the_commands_of_the_toolkit(monkeypatch
     assert "contrib" not in run("--help").output
 
 
+@pytest.mark.usefixtures("tools")
+def test_help_ends_with_the_commands_by_subject_and_one_hint() -> None:
+    *_, application, cluster, groups, hint = run("--help").stdout.split("\n\n")
+    assert re.search("(?s)application:.*\n  propose ", application)
+    assert re.search("(?s)cluster:.*\n  status ", cluster)
+    assert re.search("(?s)contrib.*\n  tools ", groups)
+    assert "COMMAND --help" in hint
+
+
 def test_dev_without_an_application_shows_the_choices() -> None:
     found = run("dev")
     assert found.exit_code == 2

@@ -27,6 +27,7 @@ from twisted.python.usage import UsageError
 from twisted.trial.unittest import SynchronousTestCase
 from twisted.web.test.requesthelper import DummyRequest
 
+from tests.kits.applications import counter
 from tests.kits.applications.functions import function_application
 from tests.kits.network.pki import issue, write
 from zlayer_consensus import errors
@@ -63,7 +64,7 @@ _modules = count()
 
 
 class OptionsTests(SynchronousTestCase):
-    def write(self, text: str = CONFIG, application: str = "kv") -> str:
+    def write(self, text: str = CONFIG, application: str = counter.NAME) -> str:
         temporary = tempfile.TemporaryDirectory()
         self.addCleanup(temporary.cleanup)
         path = os.path.join(temporary.name, "node.toml")
@@ -461,7 +462,7 @@ class RecoveringTests(SynchronousTestCase):
     def test_requests_get_503_during_recovery(self) -> None:
         """A 503 with Retry-After makes load balancers use another node, and makes clients retry."""
         for method in (b"GET", b"PUT", b"DELETE"):
-            request: Any = DummyRequest([b"v1", b"kv", b"key"])
+            request: Any = DummyRequest([b"v1", b"keys", b"key"])
             request.method = method
             body = Recovering(ErrorResponses(None)).render(request)
             self.assertEqual(request.responseCode, 503)

@@ -664,9 +664,9 @@ class TargetTests(SiteTestCase):
         return request.uri, request.getHeader(b"host")
 
     def test_absolute_form_is_served_and_overrides_the_host_header(self) -> None:
-        self.assertEqual(self.get(b"/v1/kv/a%2Fb?x=y", b"Host: one"), (b"/v1/kv/a%2Fb?x=y", b"one"))
+        self.assertEqual(self.get(b"/v1/keys/a%2Fb?x=y", b"Host: one"), (b"/v1/keys/a%2Fb?x=y", b"one"))
         for target, seen in (
-            (b"http://two:8001/v1/kv/a%2Fb?x=y", (b"/v1/kv/a%2Fb?x=y", b"two:8001")),
+            (b"http://two:8001/v1/keys/a%2Fb?x=y", (b"/v1/keys/a%2Fb?x=y", b"two:8001")),
             (b"HTTPS://two/a//b", (b"/a//b", b"two")),
             (b"http://[::1]:8001", (b"/", b"[::1]:8001")),
             (b"http://two?x=http://three/", (b"/?x=http://three/", b"two")),
@@ -678,7 +678,7 @@ class TargetTests(SiteTestCase):
         self.assertEqual(self.echo.seen, [b"x" * 101])
 
     def test_invalid_targets_are_refused(self) -> None:
-        for target in (b"v1/kv/x", b"x:443", b"ftp://x/y", b"http:///x", b"http://user@x/y", b"http://x:y/z", b"*"):
+        for target in (b"v1/keys/x", b"x:443", b"ftp://x/y", b"http:///x", b"http://user@x/y", b"http://x:y/z", b"*"):
             self.setUp()
             self.send(b"GET %s HTTP/1.1" % target, b"Host: x")
             self.assert_refused(400)

@@ -18,8 +18,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.applications.alarms import next_alarm, ring, set_alarm
 from tests.kits.applications.baskets import TYPES, Add, Basket, change
 from tests.kits.applications.functions import function_application
-from zlayer_consensus import Application, ApplyContext, ConsensusNode, Leadership
-from zlayer_consensus.contrib import kv
+from zlayer_consensus import Application, ApplyContext, ConsensusNode, FunctionStateMachine, Leadership
 from zlayer_consensus.errors import (
     ConsensusError,
     DeadlineExceeded,
@@ -116,7 +115,7 @@ class ClientTests(ClusterTestCase):
         for call, text in calls:
             self.assertIn(text, str(self.assertRaises(ValueError, call)))
         wrong: Any
-        for wrong in (kv.KeyValueMachine, {}, lambda disk: None):
+        for wrong in (FunctionStateMachine, {}, lambda disk: None):
             self.assertIn("or an Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
 
 

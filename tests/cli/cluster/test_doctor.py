@@ -503,7 +503,7 @@ class NodeTests(CliTestCase):
         flip(segments(self.folder / "data")[0], 600)
         shown = self.run_program("doctor", "--config", self.config, exit_code=ExitCode.UNAVAILABLE).stdout
         self.assertRegex(shown, "error +This node, node-1, is not running\n.* the last lines of its log say why")
-        self.assertRegex(shown, "zconsensus log replay .* --application kv")
+        self.assertRegex(shown, "zconsensus log replay .* --application stock:application")
 
     @pytest.mark.slow
     def test_data_directory_of_another_node_is_reported(self) -> None:

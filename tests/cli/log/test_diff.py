@@ -160,7 +160,7 @@ class DiffTests(CliTestCase):
         shown = self.run_log("diff", *pair, "--payload", "hex", exit_code=7).output
         self.assertIn(b"secret-a".hex(), shown)
         self.assertIn(b"secret-b".hex(), shown)
-        self.run_log("diff", *pair, "--payload", "hex", "--application", "kv", exit_code=2)
+        self.run_log("diff", *pair, "--payload", "hex", "--application", "tests.cli.log._helpers:orders", exit_code=2)
         self.assertNotIn("crc", self.run_log("diff", *pair, "--payload", "none", "--json", exit_code=7).output)
 
     @pytest.mark.slow

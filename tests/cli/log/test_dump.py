@@ -155,9 +155,9 @@ class DumpTests(CliTestCase):
         self.assertEqual({"payload_bytes": 10}, shown("--payload", "none"))
         self.assertEqual({"payload_bytes": 10, "payload_hex": "636166c3a91b5b33316d"}, shown("--payload", "hex"))
         self.assertEqual({"payload_bytes": 10, "payload_text": "café\x1b[31m"}, shown("--payload", "text"))
-        # The payload is not a key-value command, which is an error only if that application is named.
+        # The payload is not a valid command, which is an error only if an application is named.
         self.assertNotIn("payload_error", shown("--payload", "decoded"))
-        self.assertIn("payload_error", shown("--application", "kv"))
+        self.assertIn("payload_error", shown("--application", "tests.cli.log._helpers:orders"))
 
     def test_client_payloads_are_masked_by_default(self) -> None:
         """Any value from a client may be a secret. Entries that the cluster itself writes are not masked."""
@@ -337,7 +337,7 @@ class UsageTests(CliTestCase):
             ("dump", self.root, "--from", "x"),
             ("dump", self.root, "--from", "5", "--to", "4"),
             ("dump", self.root, "--from", "5", "--last", "4"),
-            ("dump", self.root, "--application", "kv", "--payload", "hex"),
+            ("dump", self.root, "--application", "tests.cli.log._helpers:orders", "--payload", "hex"),
             ("diff", self.root),
             ("polish", self.root),
             ("dump", ""),

@@ -18,10 +18,11 @@ from twisted.internet.defer import Deferred
 from twisted.internet.testing import StringTransport
 
 from tests.contrib.kits.kv.etcd_messages import RPCS
-from tests.contrib.kits.kv.etcd_wire import EtcdCase, Wire, b64
+from tests.contrib.kits.kv.etcd_wire import EtcdCase, b64
 from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.kits.turns import turn
 from tests.kits.web.grpc import GrpcClient, framed
+from tests.kits.web.wire import Wire
 from zlayer_consensus import Status
 from zlayer_consensus._access.admission import Admission, RequestKind
 from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind

@@ -86,9 +86,14 @@ class StatusTests(ApiTestCase):
         self.node.not_ready = "it lacks 7 entries"
         self.assert_error(self.request("OPTIONS", "/ready"), 503, "not_ready")
 
-    def test_custom_application_has_status_but_no_key_value_api(self) -> None:
+    def test_application_without_a_setup_adds_no_status_and_no_routes(self) -> None:
         self.assertEqual(self.request("GET", "/v1/status").json["application_status"], {})
-        for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("POST", "/v3/kv/txn")):
+        for method, path in (
+            ("GET", "/v1/keys/key"),
+            ("PUT", "/v1/keys/key"),
+            ("GET", "/v1/keys"),
+            ("POST", "/v3/keys"),
+        ):
             self.assert_error(self.request(method, path), 404, "not_found")
 
 
@@ -258,7 +263,7 @@ class ErrorTests(ApiTestCase):
             "/v1//status",
             "/v1/status/",
             "/v1/%ff",
-            "/v1/kvs/%ff",
+            "/v1/keyss/%ff",
             "/%00",
         ):
             self.assert_error(self.request("GET", path), 404, "not_found")
@@ -289,7 +294,7 @@ class ListenerRefusalTests(SynchronousTestCase):
 
     def test_body_too_large_error_includes_the_limit(self) -> None:
         """A client can read the limit from the error, whether the listener or the node refused the request."""
-        head = b"PUT /v1/kv/key HTTP/1.1\r\nHost: x\r\n"
+        head = b"PUT /v1/keys/key HTTP/1.1\r\nHost: x\r\n"
         status, value = self.refusal(head + b"Content-Length: 5000000\r\n\r\n")
         self.assertIn(b" 413 ", status)
         self.assertEqual(value["code"], "body_too_large")
@@ -299,7 +304,7 @@ class ListenerRefusalTests(SynchronousTestCase):
         self.assertEqual((value["code"], value["attributes"]), ("body_too_large", {"limit": 1 << 20}))
 
     def test_oversized_request_head_gets_431_with_a_json_error(self) -> None:
-        status, value = self.refusal(b"GET /v1/kv/" + b"x" * 20_000)
+        status, value = self.refusal(b"GET /v1/keys/" + b"x" * 20_000)
         self.assertIn(b" 431 ", status)
         self.assertEqual((value["code"], value["attributes"]), ("header_too_large", {}))
 

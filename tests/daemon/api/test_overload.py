@@ -1,87 +1,22 @@
-"""Tests that expensive reads do not disturb the cluster. The clock advances while the node works."""
+"""Tests that expensive reads do not disturb the cluster."""
 
 from __future__ import annotations
 
 from typing import Any
 
-import pytest
-from twisted.internet.error import ConnectionDone
-from twisted.internet.testing import StringTransport
-from twisted.python.failure import Failure
-from twisted.trial.unittest import SynchronousTestCase
+from twisted.internet.task import Clock
 
-from tests.kits.config_files import BOOTSTRAP, parse
-from tests.kits.simulated_nodes.node_cluster import NodeCluster
-from tests.kits.web.hosts import client_resource
-from zlayer_consensus.contrib.kv import APPLICATION, KeyValueMachine
-from zlayer_consensus.daemon._api._monitoring._components import Components
-from zlayer_consensus.daemon._assembly import client_site
-from zlayer_consensus.storage import MemStateMachine
+from tests.kits.applications.keys import KEYS, Get, Keys, Scan, query
+from tests.kits.cases import overload
+from zlayer_consensus import Application
 
 
-class OverloadTests(SynchronousTestCase):
-    def setUp(self) -> None:
-        cluster = self.cluster = NodeCluster(self, digest_interval=0)  # so that only writes change the log
-        clock = cluster.clock
+class OverloadTests(overload.OverloadCases):
+    keys = b"/v1/keys"
 
-        class SlowMachine(KeyValueMachine):
-            """Each range read takes 11 ms, like a read of a past revision."""
+    def slow_application(self, clock: Clock) -> Application:
+        def slow_query(state: Keys, asked: Get | Scan) -> Any:
+            clock.rightNow += 0.011
+            return query(state, asked)
 
-            def range(self, *arguments: Any, **options: Any) -> Any:
-                clock.rightNow += 0.011
-                return super().range(*arguments, **options)
-
-        cluster.make_machine = lambda: MemStateMachine(SlowMachine())
-        leader = self.leader = cluster.bootstrap(1, 2, 3)
-        budget = leader._node.budget
-        self.site = client_site(parse(BOOTSTRAP), clock, 400, budget)
-        resource = client_resource(leader, APPLICATION, clock, components=Components(site=self.site))
-        resource.serve_at(self.site)
-        self.wires: list[StringTransport] = []
-        self.assertEqual(self.request(b"PUT /v1/kv/key", b"value").count(b" 200 OK"), 1)
-        cluster.run(1.0)
-        self.before = self.state()
-
-    def state(self) -> list[Any]:
-        """Return each node's term, vote, leader and last log entry, which reads must not change."""
-        found = [node.metrics() for node in self.cluster.nodes.values()]
-        return [(each.term, each.voted_for, each.leader_id, each.last) for each in found]
-
-    def send(self, data: bytes) -> StringTransport:
-        """Send bytes on a new connection."""
-        wire = StringTransport()
-        channel: Any = self.site.buildProtocol(None)
-        channel.makeConnection(wire)
-        self.addCleanup(channel.connectionLost, Failure(ConnectionDone()))
-        channel.dataReceived(data)
-        self.wires.append(wire)
-        return wire
-
-    def request(self, line: bytes, body: bytes = b"") -> bytes:
-        """Send a request and return the response."""
-        length = b"Content-Length: %d\r\n" % len(body) if body else b""
-        wire = self.send(b"%s HTTP/1.1\r\nHost: localhost\r\n%s\r\n%s" % (line, length, body))
-        self.cluster.until(lambda: bool(wire.value()))
-        response: bytes = wire.value()
-        return response
-
-    def assert_unharmed(self, responses: int) -> None:
-        """Assert that every request succeeds, and that terms, votes and logs are unchanged."""
-        self.cluster.until(lambda: sum(wire.value().count(b" 200 OK") for wire in self.wires) == responses + 1, 60.0)
-        self.cluster.run(5.0)
-        self.assertEqual(self.state(), self.before)
-        self.assertIn(b" 200 OK", self.request(b"PUT /v1/kv/key", b"another"))
-
-    @pytest.mark.slow
-    def test_pipelined_range_reads_cause_no_election(self) -> None:
-        self.send(b"GET /v1/kv?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n" * 1000)
-        self.assert_unharmed(1000)
-
-    @pytest.mark.slow
-    def test_range_reads_from_many_clients_cause_no_election(self) -> None:
-        for consistency in (b"stale", b"linearizable"):
-            self.wires = self.wires[:1]
-            for _ in range(290):
-                self.send(b"GET /v1/kv?consistency=%s HTTP/1.1\r\nHost: localhost\r\n\r\n" % consistency)
-            self.assert_unharmed(290)
-            self.before = self.state()
+        return KEYS.replace(query=slow_query)

@@ -19,6 +19,7 @@ from twisted.logger import ILogObserver, globalLogPublisher
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from zope.interface import implementer
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes import local_cluster
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
@@ -26,7 +27,7 @@ from tests.kits.storage.log_store import entry
 from tests.kits.system import TWISTD
 from tests.kits.web.site import SiteTestCase
 from zlayer_consensus._adapters.reactor import private_reactor
-from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon._process._descriptors import connection_limits, raise_descriptor_limit
 from zlayer_consensus.errors import PeerUnreachable, StorageFailed
 from zlayer_consensus.network import Envelope, HttpNetwork
@@ -209,13 +210,17 @@ class LimitTests(DescriptorTestCase):
             self.assertGreaterEqual(peers, min(limit // 8, 1000))
 
 
+def _client(reactor: Any, addresses: list[str], **options: Any) -> ApplicationClient:
+    return ApplicationClient(reactor, keys.KEYS, addresses, **options)
+
+
 class NodeTests(ProcessesTestCase):
     """Real nodes that may have 256 files and connections open."""
 
-    application = "kv"
+    application = keys.NAME
     cluster_type = LocalCluster
 
-    async def node(self, taken: int) -> tuple[LocalCluster, KeyValueClient]:
+    async def node(self, taken: int) -> tuple[LocalCluster, ApplicationClient]:
         """Starts a node.
 
         :param taken: descriptors that other code in its process holds open.
@@ -228,8 +233,8 @@ class NodeTests(ProcessesTestCase):
         cluster = self.new_cluster()
         cluster.start(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.connect(KeyValueClient)
-        await client.put(b"key", b"")  # so that it has a connection and a session
+        client = cluster.connect(_client)
+        await client.propose(keys.Put(b"key", b""))  # so that it has a connection and a session
         return cluster, client
 
     def idle_clients(self, cluster: LocalCluster) -> list[socket.socket]:
@@ -271,7 +276,7 @@ class NodeTests(ProcessesTestCase):
         await writing
         self.assertTrue(cluster.nodes[1].running, cluster.nodes[1].last_log_line())
 
-    async def write(self, client: KeyValueClient) -> None:
+    async def write(self, client: ApplicationClient) -> None:
         """Write more than fits in the first log segment."""
         for at in range(4):
-            await client.put(b"key", bytes(500_000) + b"%d" % at)
+            await client.propose(keys.Put(b"key", bytes(500_000) + b"%d" % at))

@@ -102,7 +102,7 @@ def _options(request: HttpRequest) -> dict[bytes, bytes]:
 
 def _key(request: HttpRequest, right: Right) -> bytes:
     key = b"/".join(request.segments[2:])
-    if not request.principal.may(right, key):
+    if not request.principal.may(right, key, key + b"\0"):
         raise zc.DomainError("forbidden", f"no right to {right.value} this key")
     return key
 

@@ -33,7 +33,7 @@ CLUSTER = b"c" * 16
 MEMBERS = Membership.initial(
     [Member(n, bytes([n]) * 16, f"old-{n}:7001") for n in (1, 2, 3)],
     FeatureLevels(TOOLKIT_LEVEL, 1),
-    cbor.dumps({"name": "kv"}),
+    cbor.dumps({"name": "keys"}),
 )
 POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 
@@ -41,7 +41,7 @@ POINT = SnapshotPoint(LogId(4, 70), MEMBERS, 1_700_000_000_000, 9000)
 class Parts:
     """A snapshot in memory, and a reader of it."""
 
-    def __init__(self, *parts: bytes, application: str = "kv") -> None:
+    def __init__(self, *parts: bytes, application: str = "keys") -> None:
         self.parts = parts
         point = replace(POINT, membership=replace(MEMBERS, schema=cbor.dumps({"name": application})))
         self.manifest = Manifest(point, tuple((len(part), sha256(part).digest()) for part in parts))

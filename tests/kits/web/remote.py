@@ -65,6 +65,15 @@ class RemoteTestCase(CliTestCase):
                 last=LogPosition(3, 9),
             )
 
+    def give_up_soon(self) -> None:
+        """Make the commands call the first node with a short timeout."""
+
+        def connect(_remote: object, kind: Any, reactor: Any) -> Any:
+            self.cluster.reactor = reactor
+            return kind(reactor, [ONE], timeout=0.05, agent=self.cluster)
+
+        self.patch(_remote.Remote, "_connect", connect)
+
     def run_json(self, *arguments: object, **options: Any) -> list[dict[str, Any]]:
         lines = self.run_program(*arguments, "--json", **options).stdout.splitlines()
         return [json.loads(line) for line in lines]

@@ -58,7 +58,7 @@ class BackupFileTests(SynchronousTestCase):
 
     def test_backup_file_round_trips(self) -> None:
         backup = self.read(self.data)
-        self.assertEqual((b"c" * 16, "a name", "kv"), (backup.header.cluster_id, backup.header.cluster_name, "kv"))
+        self.assertEqual((b"c" * 16, "a name"), (backup.header.cluster_id, backup.header.cluster_name))
         self.assertEqual((self.parts.manifest, len(self.data)), (backup.header.manifest, backup.size))
         found = [b"", b"", b""]
         for part, offset, data in backup.chunks():

@@ -14,8 +14,9 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.defer import fail
 from twisted.internet.testing import MemoryReactor
 
-from tests.contrib.kits.kv.etcd_wire import NATIVE, EtcdCase, Wire, b64
+from tests.contrib.kits.kv.etcd_wire import NATIVE, EtcdCase, b64
 from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.kits.web.wire import Wire
 from zlayer_consensus import errors
 from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind
 from zlayer_consensus._access.rights import Principal, Right

@@ -14,11 +14,11 @@ from twisted.internet.testing import StringTransport
 from twisted.logger import capturedLogs, eventAsText
 from twisted.web.server import Site
 
+from tests.kits.applications.keys import KEYS
 from tests.kits.web.access import ALL, JSON, AccessTestCase, Page
 from tests.kits.web.heads import head_for
 from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._access.rights import Principal, Right
-from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.daemon import _api as api
 from zlayer_consensus.daemon._api._host import RESERVED
 from zlayer_consensus.daemon._api._web._routes import routes_of
@@ -26,17 +26,17 @@ from zlayer_consensus.errors import ConfigError
 
 
 class ClusterIdTests(AccessTestCase):
-    application = APPLICATION
+    application = KEYS
 
     def test_request_for_another_cluster_is_refused_before_authentication(self) -> None:
         """The client is not authenticated, so the refusal must not reveal this cluster's id."""
         self.add("shop", write=ALL)
         own, other = self.node.cluster_id.hex(), "0" * 32
-        response = self.request("PUT", "/v1/kv/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
+        response = self.request("PUT", "/v1/keys/a", "unknown", b"", **{"X-ZLayer-Cluster": other})
         self.assertEqual((response.code, json.loads(response.body)["code"]), (421, "wrong_cluster"))
         self.assertNotIn(own.encode(), response.body)
         for wanted, status in ((other, 421), ("", 400), ("production", 400), (own, 200)):
-            self.assertEqual(self.code("PUT", "/v1/kv/a", "shop", b"", **{"X-ZLayer-Cluster": wanted}), status)
+            self.assertEqual(self.code("PUT", "/v1/keys/a", "shop", b"", **{"X-ZLayer-Cluster": wanted}), status)
         self.assertEqual(self.node.applied, 1)
 
 
@@ -59,7 +59,7 @@ class BackupTests(AccessTestCase):
 class EveryRouteTests(AccessTestCase):
     """These tests enumerate all routes, so that a new route cannot be forgotten."""
 
-    application = APPLICATION
+    application = KEYS
     PUBLIC = ("/health", "/ready")
     FOR_EVERY_CLIENT = ("/metrics", "/v1/status", "/v1/cluster", "/v1/members", "/v1/events")
     PREFLIGHT = ("OPTIONS", "/v1/events")
@@ -75,7 +75,7 @@ class EveryRouteTests(AccessTestCase):
             for method in (route.methods + ["HEAD"] * ("GET" in route.methods))
         )
         found.remove(self.PREFLIGHT)
-        keys = [("GET", "/v1/kv"), *((method, "/v1/kv/key") for method in ("GET", "HEAD", "PUT", "DELETE"))]
+        keys = [("GET", "/v1/keys"), *((method, "/v1/keys/key") for method in ("GET", "HEAD", "PUT", "DELETE"))]
         return [*found, *keys, ("GET", "/app/"), ("POST", "/app/")]
 
     @pytest.mark.slow
@@ -96,11 +96,9 @@ class EveryRouteTests(AccessTestCase):
             self.assertEqual(self.code(method, path, "monitor"), 200 if allowed else 403, (method, path))
         self.assertEqual((self.node.calls, self.node.applied), ([], 0))
         status = json.loads(self.request("GET", "/v1/status", "monitor").body)
-        self.assertEqual(
-            (status["application_status"]["store"]["digest"], status["open"], status["rights"]), (None, False, None)
-        )
+        self.assertEqual((status["open"], status["rights"]), (False, None))
 
-    def test_node_without_the_store_checks_the_token_before_responding_404(self) -> None:
+    def test_token_is_checked_before_a_path_without_a_route_gets_404(self) -> None:
         self.add("writer", read=ALL, write=ALL)
         http: Any = StubTreq(client_resource(self.node, PLAIN, self.clock, clients=self.clients))
 
@@ -108,11 +106,11 @@ class EveryRouteTests(AccessTestCase):
             headers = {"Authorization": f"Bearer {self.token(name)}"}
             return int(self.successResultOf(http.request(method, f"http://127.0.0.1{path}", headers=headers)).code)
 
-        for method, path in (("GET", "/v1/kv"), ("PUT", "/v1/kv/key"), ("POST", "/v3/kv/put")):
+        for method, path in (("GET", "/v1/keys"), ("PUT", "/v1/keys/key"), ("POST", "/v3/other")):
             self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
 
     def test_no_route_of_the_daemon_can_be_replaced_by_an_application(self) -> None:
-        own = {path for _, path in self.routes() if not path.startswith("/v1/kv")}
+        own = {path for _, path in self.routes() if not path.startswith("/v1/keys")}
         self.assertEqual({path for path in (*own, "/v1/calls", "/ui") if not RESERVED.match(path)}, set())
 
     def test_root_path_serves_the_web_page_without_a_token(self) -> None:
@@ -139,14 +137,19 @@ class EveryRouteTests(AccessTestCase):
     def test_administer_right_gives_no_access_to_data(self) -> None:
         self.add("operator", administer=ALL)
         self.assertEqual(self.code("POST", "/v1/snapshot", "operator", b"{}"), 200)
-        for method, path in (("GET", "/v1/kv/key"), ("PUT", "/v1/kv/key"), ("GET", "/v1/kv"), ("GET", "/v1/backup")):
+        for method, path in (
+            ("GET", "/v1/keys/key"),
+            ("PUT", "/v1/keys/key"),
+            ("GET", "/v1/keys"),
+            ("GET", "/v1/backup"),
+        ):
             self.assertEqual(self.code(method, path, "operator"), 403, path)
 
 
 class BodyTests(AccessTestCase):
     """A request body is read only if the client has the right to use it (A-01, A-04)."""
 
-    application = APPLICATION
+    application = KEYS
 
     def setUp(self) -> None:
         super().setUp()
@@ -166,9 +169,8 @@ class BodyTests(AccessTestCase):
         self.add("writer", write=(b"app/",))
         self.add("operator", administer=ALL)
         for method, path, anonymous, reader, writer, operator in (
-            ("PUT", "/v1/kv/key", 401, 403, 0, 403),
-            ("PUT", "/%761/%6bv/key", 401, 403, 0, 403),
-            ("POST", "/v3/kv/put?timeout=1", 400, 403, 0, 403),
+            ("PUT", "/v1/keys/key", 401, 403, 0, 403),
+            ("PUT", "/%761/%6beys/key", 401, 403, 0, 403),
             ("POST", "/v1/members", 401, 403, 403, 0),
             ("POST", "/app/x", 401, 403, 403, 403),
             ("GET", "/app/x", 401, 0, 403, 403),
@@ -177,18 +179,18 @@ class BodyTests(AccessTestCase):
             self.assertEqual(found, [anonymous, reader, writer, operator], (method, path))
 
     def test_foreign_host_or_origin_is_refused_before_the_body_is_read(self) -> None:
-        self.assertEqual(self.status("PUT", "/v1/kv/key"), 0)
-        self.assertEqual(self.status("PUT", "/v1/kv/key", Host="evil.example"), 421)
-        self.assertEqual(self.status("PUT", "/v1/kv/key", Origin="http://evil.example"), 403)
+        self.assertEqual(self.status("PUT", "/v1/keys/key"), 0)
+        self.assertEqual(self.status("PUT", "/v1/keys/key", Host="evil.example"), 421)
+        self.assertEqual(self.status("PUT", "/v1/keys/key", Origin="http://evil.example"), 403)
 
     def test_refusals_are_logged_without_secrets(self) -> None:
         """At most one line is logged in ten seconds, and it contains no token, key or query option."""
         self.add("reader", read=ALL)
         with capturedLogs() as logs:
             for _ in range(5):
-                self.status("PUT", "/v1/kv/secret?secret=secret", Authorization="Bearer secret")
+                self.status("PUT", "/v1/keys/secret?secret=secret", Authorization="Bearer secret")
             self.clock.advance(10)
-            self.status("PUT", "/v1/kv/secret", "reader")
+            self.status("PUT", "/v1/keys/secret", "reader")
         first, second = map(eventAsText, logs)
         self.assertIn("with 401: this request needs a known client's token", first)
         self.assertIn("with 403: the client reader may not write these keys (4 more", second)
@@ -197,7 +199,7 @@ class BodyTests(AccessTestCase):
 
 
 class PrefixTests(AccessTestCase):
-    application = APPLICATION
+    application = KEYS
 
     def setUp(self) -> None:
         super().setUp()
@@ -215,47 +217,7 @@ class PrefixTests(AccessTestCase):
             ("DELETE", b"app/own/x", 200),
             ("DELETE", b"app/x", 403),
         ):
-            self.assertEqual(self.code(method, "/v1/kv/" + quote(key, safe=""), "app"), status, (method, key))
-
-    @pytest.mark.slow
-    def test_range_must_lie_within_a_permitted_prefix(self) -> None:
-        for query, status in (
-            ("prefix=app/", 200),
-            ("prefix=app/own", 200),
-            ("start=app/a&end=app/z", 200),
-            ("start=app/a&end=app0", 200),
-            ("prefix=%ff", 200),
-            ("start=%ff", 200),
-            ("", 403),
-            ("prefix=app", 403),
-            ("start=app/a", 403),
-            ("start=app/a&end=app00", 403),
-            ("end=app/z", 403),
-            ("prefix=app/&consistency=stale&revision=1", 200),
-            ("consistency=stale", 403),
-        ):
-            self.assertEqual(self.code("GET", "/v1/kv?" + query, "app"), status, query)
-
-    def test_transaction_needs_rights_for_comparisons_and_both_branches(self) -> None:
-        """Comparisons can reveal a value bit by bit, and either branch may be executed."""
-        own, readable, foreign = "YXBwL293bi94", "YXBwL3g=", "b3RoZXI="  # app/own/x, app/x, other
-        put = {"request_put": {"key": own}}
-
-        def compare(key: str) -> dict[str, Any]:
-            return {"key": key, "target": "VALUE", "result": "LESS", "value": ""}
-
-        for txn, status in (
-            (
-                {"compare": [compare(readable)], "success": [put], "failure": [{"request_range": {"key": readable}}]},
-                200,
-            ),
-            ({"compare": [compare(foreign)], "success": [put]}, 403),
-            ({"success": [put, {"request_range": {"key": foreign}}]}, 403),
-            ({"success": [put], "failure": [{"request_delete_range": {"key": readable}}]}, 403),
-            ({"failure": [{"request_put": {"key": foreign}}]}, 403),
-        ):
-            self.assertEqual(self.code("POST", "/v3/kv/txn", "app", json.dumps(txn).encode()), status, txn)
-        self.assertEqual(self.node.applied, 1)
+            self.assertEqual(self.code(method, "/v1/keys/" + quote(key, safe=""), "app"), status, (method, key))
 
     def test_application_pages_need_rights_for_all_keys(self) -> None:
         self.assertEqual(self.code("GET", "/app/", "app"), 403)
@@ -264,7 +226,7 @@ class PrefixTests(AccessTestCase):
 
 
 class TokenTests(AccessTestCase):
-    application = APPLICATION
+    application = KEYS
 
     @pytest.mark.slow
     def test_wrong_token_gets_401(self) -> None:
@@ -273,11 +235,11 @@ class TokenTests(AccessTestCase):
         right = self.token("reader")
         for value in ("", "Bearer", "Bearer ", f"Basic {right}", right, f"Bearer {right}x", f"Bearer {right[:-1]}",
                       "Bearer ключ", f"Bearer {right} {right}"):  # fmt: skip
-            response = self.request("GET", "/v1/kv", Authorization=value)
+            response = self.request("GET", "/v1/keys", Authorization=value)
             self.assertEqual((response.code, response.headers.getRawHeaders("WWW-Authenticate")),
                              (401, ['Bearer realm="zconsensus"']), value)  # fmt: skip
             self.assertNotIn(right.encode(), response.body)
-        self.assertEqual(self.code("GET", "/v1/kv", Authorization=f"bearer  {right}"), 200)
+        self.assertEqual(self.code("GET", "/v1/keys", Authorization=f"bearer  {right}"), 200)
 
     @pytest.mark.slow
     def test_old_and_new_token_both_work_during_rotation(self) -> None:
@@ -287,7 +249,7 @@ class TokenTests(AccessTestCase):
 
         def valid() -> list[bool]:
             self.clients.refresh()
-            return [self.code("GET", "/v1/kv", name) == 200 for name in ("old", "new")]
+            return [self.code("GET", "/v1/keys", name) == 200 for name in ("old", "new")]
 
         self.assertEqual(valid(), [True, False])
         self.write("file", new, old)
@@ -315,11 +277,11 @@ class TokenTests(AccessTestCase):
             self.assertIn("The tokens of client reader are revoked", line)
             self.assertIn(reason, line)
             self.assertNotIn("secret", line)
-            self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("reader", "")], [401, 401])
+            self.assertEqual([self.code("GET", "/v1/keys", name) for name in ("reader", "")], [401, 401])
             self.assertEqual(self.clients.rights(), {})
             self.write("reader", self.token("reader"))
             self.clients.refresh()
-            self.assertEqual(self.code("GET", "/v1/kv", "reader"), 200)
+            self.assertEqual(self.code("GET", "/v1/keys", "reader"), 200)
 
     def test_two_clients_can_swap_their_tokens(self) -> None:
         """The first new token is a duplicate until the second file is reloaded, so two refreshes are needed."""
@@ -329,7 +291,7 @@ class TokenTests(AccessTestCase):
         self.write("second", self.token("first"))
         self.clients.refresh()
         self.clients.refresh()
-        self.assertEqual([self.code("GET", "/v1/kv", name) for name in ("first", "second")], [403, 200])
+        self.assertEqual([self.code("GET", "/v1/keys", name) for name in ("first", "second")], [403, 200])
 
     def test_revoking_a_token_aborts_its_open_requests(self) -> None:
         """Idle connections, and requests that use the client's other token, stay open."""

@@ -6,16 +6,16 @@ from typing import Any
 from treq.testing import StubTreq
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.applications.keys import KEYS
 from tests.kits.web.access import Page
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
-from zlayer_consensus.contrib.kv import APPLICATION
 from zlayer_consensus.raft import ChangeAddress
 
 
 class BrowserTests(SynchronousTestCase):
     def setUp(self) -> None:
-        self.node = FakeNode(APPLICATION)
+        self.node = FakeNode(KEYS)
         self.resource = client_resource(
             self.node, self.node.application, allowed_hosts=["Store.example."], pages=Page()
         )
@@ -39,8 +39,8 @@ class BrowserTests(SynchronousTestCase):
     def test_unknown_host_name_is_refused_on_every_path(self) -> None:
         """A page that uses DNS rebinding sends its own host name, and must not be able to read or write."""
         for method, path in (
-            ("GET", "/v1/kv/key"),
-            ("PUT", "/v1/kv/key"),
+            ("GET", "/v1/keys/key"),
+            ("PUT", "/v1/keys/key"),
             ("GET", "/v1/status"),
             ("GET", "/health"),
             ("POST", "/v1/sessions"),
@@ -72,9 +72,9 @@ class BrowserTests(SynchronousTestCase):
             "",
         ):
             for method, path in (
-                ("GET", "/v1/kv"),
-                ("OPTIONS", "/v1/kv/key"),
-                ("PUT", "/v1/kv/key"),
+                ("GET", "/v1/keys"),
+                ("OPTIONS", "/v1/keys/key"),
+                ("PUT", "/v1/keys/key"),
                 ("GET", "/app/page"),
             ):
                 self.assertEqual(self.status_of(method, path, {"Origin": origin}), 403, (origin, method, path))
@@ -114,7 +114,7 @@ class BrowserTests(SynchronousTestCase):
                 "txn",
                 "compact",
                 "members",
-                "kv/key",
+                "keys/key",
             ):
                 for start in ("/v1/", "/%76%31/"):
                     self.assertEqual(self.status_of("POST", start + path, headers), 415, (path, headers))

@@ -8,69 +8,45 @@ from typing import Any
 
 import pytest
 from treq.testing import StubTreq
-from twisted.internet.address import IPv4Address
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
-from tests.kits.config_files import BOOTSTRAP, parse
+from tests.kits.applications.keys import KEYS
 from tests.kits.turns import turn
-from tests.kits.web.access import ALL, AccessTestCase, Page
-from tests.kits.web.heads import head_for
-from tests.kits.web.hosts import client_resource
-from tests.kits.web.site import ClosingTransport
-from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind, TimeBudget
+from tests.kits.web.access import ALL
+from tests.kits.web.routes import RouteTestCase
+from zlayer_consensus import Host
+from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind
 from zlayer_consensus._http import Policy, Route
-from zlayer_consensus.contrib.kv import APPLICATION
-from zlayer_consensus.daemon._api._monitoring._components import Components
+from zlayer_consensus.daemon import HttpResponse, Right
 from zlayer_consensus.daemon._api._mount import MountedResource
 from zlayer_consensus.daemon._api._web._errors import ErrorResponses
-from zlayer_consensus.daemon._assembly import client_site
 
 
-class RouteTestCase(AccessTestCase):
-    application = APPLICATION
-
-    def setUp(self) -> None:
-        super().setUp()
-        self.site = client_site(parse(BOOTSTRAP), self.clock, 1000, TimeBudget(self.clock))
-        components = Components(site=self.site)
-        self.resource = client_resource(
-            self.node, self.node.application, self.clock, components, clients=self.clients, pages=Page()
-        )
-        self.resource.serve_at(self.site)
-
-    def route(self, start: bytes) -> Route:
-        return self.resource.route(head_for(start))
-
-    def request_bytes(self, start: bytes, *headers: bytes, name: str = "") -> bytes:
-        token = [b"Authorization: Bearer " + self.token(name).encode()] if name else []
-        return b"\r\n".join([start + b" HTTP/1.1", b"Host: localhost", *token, *headers, b"", b""])
-
-    def send(self, data: bytes) -> ClosingTransport:
-        """Send bytes on a new connection."""
-        wire = ClosingTransport()
-        wire.protocol = self.site.buildProtocol(IPv4Address("TCP", "192.0.2.1", 1))
-        wire.protocol.makeConnection(wire)
-        wire.protocol.dataReceived(data)
-        return wire
+def _set_up(host: Host) -> None:
+    """Add routes of the kinds that ``KEYS`` lacks."""
+    assert KEYS.setup is not None
+    KEYS.setup(host)
+    login = Policy(None, RequestKind.PUBLIC, "other", 1 << 10, public=True)
+    host.add_route("POST", "/v1/login", login, lambda _request: HttpResponse.of_json({}))
+    host.add_route(
+        "POST", "/v1/changes", Policy(Right.READ, RequestKind.WATCH), lambda _request: HttpResponse.of_json({})
+    )
 
 
-class BrowserHeaderTests(RouteTestCase):
-    def assert_protected(self, data: bytes, status: int) -> None:
-        wire = self.send(data)
-        first, *lines = wire.value().partition(b"\r\n\r\n")[0].lower().split(b"\r\n")
-        self.assertEqual(int(first.split()[1]), status, data)
-        for line in (b"x-content-type-options: nosniff", b"cross-origin-resource-policy: same-origin"):
-            self.assertEqual(lines.count(line), 1, (data, line))
+class KeysTestCase(RouteTestCase):
+    application = KEYS.replace(setup=_set_up)
 
+
+class BrowserHeaderTests(KeysTestCase):
     def test_every_response_has_cross_origin_protection_headers(self) -> None:
         self.add("reader", read=ALL)
         for start, name, status in (
-            (b"GET /v1/kv/key", "reader", 404),
-            (b"GET /v1/kv/key", "", 401),
+            (b"GET /v1/keys/key", "reader", 404),
+            (b"GET /v1/keys/key", "", 401),
             (b"GET /v1/status", "reader", 200),
             (b"GET /app/page", "reader", 200),
-            (b"GET /version", "", 200),
+            (b"GET /health", "", 200),
             (b"GET /ui/", "", 200),
             (b"GET", "", 400),
         ):
@@ -80,14 +56,14 @@ class BrowserHeaderTests(RouteTestCase):
         root = Resource()
         root.putChild(b"node", MountedResource(self.resource, ErrorResponses(self.node)))
         http: Any = StubTreq(root)
-        for path, status in (("/node", 307), ("/node/version", 200), ("/node/v1/kv/key", 404)):
+        for path, status in (("/node", 307), ("/node/health", 200), ("/node/v1/keys/key", 404)):
             response = self.successResultOf(http.get(f"http://localhost{path}", allow_redirects=False))
             self.assertEqual(response.code, status)
             self.assertEqual(response.headers.getRawHeaders("x-content-type-options"), ["nosniff"])
             self.assertEqual(response.headers.getRawHeaders("cross-origin-resource-policy"), ["same-origin"])
 
 
-class MountTests(RouteTestCase):
+class MountTests(KeysTestCase):
     def test_closing_a_mounted_resource_aborts_its_requests_in_batches(self) -> None:
         unfinished = Resource()
         unfinished.isLeaf = True
@@ -103,7 +79,7 @@ class MountTests(RouteTestCase):
         self.successResultOf(closing)
 
 
-class RouteDeclarationTests(RouteTestCase):
+class RouteDeclarationTests(KeysTestCase):
     def test_routes_are_classified_by_request_kind(self) -> None:
         for start, kind in (
             (b"GET /health", RequestKind.PROBE),
@@ -113,12 +89,10 @@ class RouteDeclarationTests(RouteTestCase):
             (b"GET /v1/status", RequestKind.PROBE),
             (b"GET /metrics", RequestKind.PROBE),
             (b"POST /v1/members/4/promote", RequestKind.ADMINISTRATION),
-            (b"POST /v3/kv/compaction", RequestKind.ADMINISTRATION),
-            (b"POST /v3/watch", RequestKind.WATCH),
-            (b"POST /v3/cluster/member/list", RequestKind.PROBE),
-            (b"POST /v3/auth/authenticate", RequestKind.PUBLIC),
+            (b"POST /v1/changes", RequestKind.WATCH),
+            (b"POST /v1/login", RequestKind.PUBLIC),
             (b"GET /ui/", RequestKind.PUBLIC),
-            (b"GET /v1/kv/health", RequestKind.DATA),
+            (b"GET /v1/keys/health", RequestKind.DATA),
             (b"GET /healthy", RequestKind.PUBLIC),
             (b"GET /v1/membership", RequestKind.PUBLIC),
             (b"GET /app/health", RequestKind.DATA),
@@ -135,13 +109,12 @@ class RouteDeclarationTests(RouteTestCase):
     def test_metric_labels_come_from_a_fixed_set(self) -> None:
         """Clients must not be able to create new time series."""
         for start, label in (
-            (b"GET /v1/kv/v1/txn", "get"),
-            (b"PATCH /v1/kv/key", "other"),
-            (b"GET /v1/kv?prefix=a", "range"),
-            (b"POST /v3/kv/txn?timeout=1", "txn"),
+            (b"GET /v1/keys/v1/status", "get"),
+            (b"PATCH /v1/keys/key", "other"),
+            (b"GET /v1/keys?start=a", "scan"),
             (b"GET /metrics", "probe"),
             (b"DELETE /v1/members/4", "administration"),
-            (b"GET /app/v1/kv/", "app"),
+            (b"GET /app/v1/keys/", "app"),
             (b"GET /wp-login.php", "other"),
         ):
             self.assertEqual(self.route(start).label, label, start)
@@ -149,16 +122,15 @@ class RouteDeclarationTests(RouteTestCase):
     def test_each_route_declares_a_limit_for_the_request_body(self) -> None:
         """A route that needs no body has a limit of zero."""
         for start, limit in (
-            (b"PUT /v1/kv/key", 1544 << 10),
-            (b"PUT /%761/kv/key", 1544 << 10),
-            (b"POST /v3/kv/txn?timeout=1", (256 << 10) + (1544 << 10) * 4 // 3),
-            (b"POST /v3/kv/range", 16 << 10),
-            (b"POST /v3/auth/authenticate", 1 << 10),
+            (b"PUT /v1/keys/key", 1544 << 10),
+            (b"PUT /%761/keys/key", 1544 << 10),
+            (b"POST /v1/calls", (256 << 10) + (1544 << 10) * 4 // 3),
+            (b"POST /v1/login", 1 << 10),
             (b"POST /v1/sessions", 16 << 10),
             (b"POST /v1/members/9/promote", 16 << 10),
             (b"POST /apple", 16 << 10),
-            (b"GET /v1/kv/key", 0),
-            (b"DELETE /v1/kv/key", 0),
+            (b"GET /v1/keys/key", 0),
+            (b"DELETE /v1/keys/key", 0),
             (b"DELETE /v1/members/9", 0),
             (b"GET /health", 0),
             (b"GET /app/search", 2 << 20),
@@ -182,16 +154,10 @@ class RouteDeclarationTests(RouteTestCase):
         self.assertEqual(self.node.calls, [])
 
 
-class AdmissionTests(RouteTestCase):
+class AdmissionTests(KeysTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.add("operator", read=ALL, write=ALL, administer=ALL)
-
-    def assert_operator_is_served(self) -> None:
-        wire = self.send(self.request_bytes(b"GET /v1/members", name="operator"))
-        for _ in range(3):
-            turn(self.clock)
-        self.assertEqual(wire.value()[9:12], b"200")
 
     def test_unauthenticated_clients_take_no_reserved_slots(self) -> None:
         wires = [self.send(self.request_bytes(b"GET /v1/members") * 100) for _ in range(140)]
@@ -209,10 +175,10 @@ class AdmissionTests(RouteTestCase):
 
     @pytest.mark.slow
     def test_requests_to_public_paths_do_not_use_up_data_request_slots(self) -> None:
-        for start in (b"POST /v3/auth/authenticate", b"GET /ui/missing"):
+        for start in (b"POST /v1/login", b"GET /ui/missing"):
             for _ in range(self.site.limits.connections):
                 self.send(self.request_bytes(start) * 10)
-            wire = self.send(self.request_bytes(b"GET /v1/kv/key", name="operator"))
+            wire = self.send(self.request_bytes(b"GET /v1/keys/key", name="operator"))
             for _ in range(3):
                 turn(self.clock)
             self.assertEqual((wire.value()[9:12], self.site.admission.refused), (b"404", 0), start)
@@ -224,11 +190,11 @@ class AdmissionTests(RouteTestCase):
         self.site.admission.memory = 4 << 20
         many = [b"X-%03d: %b" % (number, b"y" * 23) for number in range(480)]
         heads: list[tuple[bytes, list[bytes]]] = [
-            (b"PUT /v1/kv/key", [*many, b"Content-Length: 5"]),
-            (b"GET /v1/kv/key", many),
-            (b"GET /v1/kv?prefix=a", many),
-            (b"GET /v1/kv/key", [b"X: " + b"y" * 15_000]),
-            (b"PUT /v1/kv" + b"/ab" * 5000, [b"Content-Length: 5"]),
+            (b"PUT /v1/keys/key", [*many, b"Content-Length: 5"]),
+            (b"GET /v1/keys/key", many),
+            (b"GET /v1/keys?start=a", many),
+            (b"GET /v1/keys/key", [b"X: " + b"y" * 15_000]),
+            (b"PUT /v1/keys" + b"/ab" * 5000, [b"Content-Length: 5"]),
         ]
         for start, headers in heads:
             data = self.request_bytes(start, *headers, name="operator")
@@ -247,7 +213,7 @@ class AdmissionTests(RouteTestCase):
 
     def test_token_revoked_while_the_body_arrives_gets_401(self) -> None:
         json = b"Content-Type: application/json"
-        starts = b"PUT /v1/kv/key", b"POST /v1/sessions"
+        starts = b"PUT /v1/keys/key", b"POST /v1/sessions"
         wires = [self.send(self.request_bytes(start, json, b"Content-Length: 2", name="operator")) for start in starts]
         self.write("operator", self.token("successor"))
         self.clients.refresh()
