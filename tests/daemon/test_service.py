@@ -123,7 +123,7 @@ class OptionsTests(SynchronousTestCase):
         for application, problem in (
             ("no_such_module:App", 'node.application = "no_such_module:App": no_such_module cannot be imported'),
             ("os:App", "has no attribute App"),
-            ("collections:OrderedDict", "must be a subclass of Replicated, or an Application"),
+            ("collections:OrderedDict", "must be an Application"),
         ):
             self.assertIn(problem, self.assert_refused("--config", self.write(application=application), "--check"))
 
@@ -189,7 +189,7 @@ class OptionsTests(SynchronousTestCase):
             ("machine, types=types", "types must be a RaftTypes, from declare_raft_types, not <module 'types'"),
             ("machine, resource='/app'", "resource must be a function of the node, not '/app'"),
             ("machine()", "each node needs a state machine of its own: pass a function that makes one"),
-            ("{}", "an application needs a class, not {}"),
+            ("{}", "an application needs a function that makes a state machine, not {}"),
             ("dict", "cannot create its state machine (TypeError: dict does not provide IStateMachine"),
         ):
             module = self.write_module(f"application = zc.Application({arguments})\n")

@@ -1,8 +1,7 @@
 """Admission control: limits on the event loop time, request slots and memory that a node's clients may use.
 
 This module is independent of protocols. A listener consults it before it parses a request, while it handles one, and
-whenever it buffers bytes for a connection. Every protocol keeps to the same rules, which
-``tests/contrib/kv/test_limits.py`` checks for each of them:
+whenever it buffers bytes for a connection. Every protocol keeps to the same rules:
 
 - A request takes a slot only when its client's right is checked, and it has arrived.
 - Work for many things is spread over the turns of the event loop, also when they end.

@@ -64,6 +64,6 @@ class Principal:
 
 
 ANYBODY: Final = Principal("anybody", dict.fromkeys(Right, (b"",)))
-"""Every client of a cluster that has none configured. Its sessions and leases have no owner."""
+"""Every client of a cluster that has none configured. Its sessions have no owner."""
 NOBODY: Final = Principal("nobody", {})
 """The client of a request that needs no authentication."""

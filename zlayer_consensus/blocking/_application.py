@@ -14,13 +14,11 @@ from ._cluster import ClusterMethods
 class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods, Calls[Request, Response]):
     """An :class:`~zlayer_consensus.client.ApplicationClient` whose methods block. Threads can share it.
 
-    It connects at the first call. ``with`` closes it.
+    It connects at the first call. ``with`` closes it. The example uses ``stock.py`` from :doc:`/tutorials/toolkit`.
 
-    >>> with Cluster(Counter) as cluster:
-    ...     client = cluster.client()  # outside a test: ApplicationClient(Counter, ["node1:8000", "node2:8000"])
-    ...     client.propose(Counter.add(5))
-    ...     client.query(Counter.value())
-    5
+    >>> with Cluster(stock.application) as cluster:
+    ...     client = cluster.client()  # outside a test: ApplicationClient(stock.application, ["node1:8000"])
+    ...     client.propose(stock.Add("apple", 5))
     5
     """
 

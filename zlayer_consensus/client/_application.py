@@ -30,12 +30,11 @@ class ApplicationClient(ClusterClient, Calls[Request, Response]):
     behind a balancer (:doc:`/howto/proxies`). They may end up to 0.8 s before their timeout. If the cluster is
     unavailable for half a minute of a wait, the client logs a warning.
 
-    :param application: a subclass of :class:`~zlayer_consensus.contrib.replicated.Replicated`, or an
-        :class:`~zlayer_consensus.Application`. A cluster that runs one with another name refuses every call with
-        :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``.
+    :param application: an :class:`~zlayer_consensus.Application`. A cluster that runs one with another name refuses
+        every call with :exc:`~zlayer_consensus.errors.RequestRefused` and the reason ``other_application``.
     :param addresses: ``host:port`` or the URL of one or more members; by default from the environment.
     :param timeout: the default timeout of each call, in seconds.
-    :raises TypeError: if the class has a mistake.
+    :raises TypeError: if ``application`` is not an application.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
     """
 

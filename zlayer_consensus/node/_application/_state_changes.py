@@ -14,11 +14,10 @@ class CommandApplied(Generic[Request, Response]):
     """A command was applied.
 
     :param index: the index of the command's entry in the log.
-    :param command: the call, or the object that ``apply`` received. A call that this member's release of a class does
-        not know has only ``name`` and ``arguments``; these and the result are then plain values. While a ``previous``
-        application runs, the command, the result and the error have its classes.
+    :param command: the object that ``apply`` received. While a ``previous`` application runs, the command, the result
+        and the error have its types.
     :param result: what it returned; None if there is an error.
-    :param error: the error with which it was refused, ``CallFailed`` after a bug in a class, or None.
+    :param error: the error with which it was refused, or None.
     """
 
     index: int
@@ -32,8 +31,7 @@ class TimerFired:
     """Timers were run.
 
     :param index: the index of the timer entry in the log.
-    :param result: for a class, a list with the :class:`CommandApplied` of the timer. For a state machine, the object
-        that ``on_timer`` returned.
+    :param result: the object that ``on_timer`` returned.
     """
 
     index: int
@@ -44,8 +42,7 @@ class TimerFired:
 class SnapshotRestored:
     """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
 
-    It is also reported when another release of a class starts to lead, with its migrations; and after a state
-    machine's ``on_version`` and ``on_new_cluster``. See :ref:`new-cluster`.
+    It is also reported after a state machine's ``on_version`` and ``on_new_cluster``. See :ref:`new-cluster`.
 
     :param index: the index of the last entry that the snapshot includes.
     """

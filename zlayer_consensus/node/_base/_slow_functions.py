@@ -57,7 +57,7 @@ class SlowFunctions:
         """
         if self._reported_at < since:
             text = f"was blocked for {self._clock.seconds() - since:.1f} s by {function}"
-            remedy = "move what blocks into a task, or into a thread with deferToThread; the node's log has the stack"
+            remedy = "move what blocks into a thread with deferToThread; the node's log has the stack"
             self._problems.report(DetectedProblem(SLOW_FUNCTION, text, function, remedy), _SHOWN_SECONDS)
 
     def _report(self, found: DetectedProblem) -> None:
