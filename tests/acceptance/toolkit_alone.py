@@ -42,7 +42,7 @@ def copy_without_applications(copy: Path) -> None:
         shutil.copytree(
             ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("contrib", "_build", "dropin.cache")
         )
-    for file in ("pyproject.toml", "README.md"):
+    for file in ("pyproject.toml", "setup.cfg", "constraints.txt", "Makefile", "README.md", "ARCHITECTURE.md"):
         shutil.copyfile(ROOT / file, copy / file)
 
     plugins = copy / "zlayer_consensus" / "_plugins.py"

@@ -1,6 +1,8 @@
 """Reads ``public_names.txt``, for the tests and for the reference (``docs/conf.py``).
 
-Each block of that file starts with a module and its status, ``stable`` or ``provisional``. Its public names follow,
+``tests/project`` has the list of the toolkit, and ``tests/contrib`` that of the bundled applications.
+
+Each block of a list starts with a module and its status, ``stable`` or ``provisional``. Its public names follow,
 each with a status only if that differs. A line ``Class.member`` holds for subclasses, too.
 """
 
@@ -14,10 +16,11 @@ from typing import Any
 def statuses() -> dict[str, dict[str, str]]:
     """Returns for each module the status of each of its lines."""
     found: dict[str, dict[str, str]] = {}
-    for block in Path(__file__).with_name("public_names.txt").read_text(encoding="utf-8").split("\n\n"):
-        (module, default), *lines = (line.split() for line in block.splitlines())
-        found[module.removesuffix(":")] = {name: own[0] if own else default for name, *own in lines}
-    return found
+    for path in Path(__file__).parents[1].glob("*/public_names.txt"):
+        for block in path.read_text(encoding="utf-8").split("\n\n"):
+            (module, default), *lines = (line.split() for line in block.splitlines())
+            found[module.removesuffix(":")] = {name: own[0] if own else default for name, *own in lines}
+    return dict(sorted(found.items()))
 
 
 @cache

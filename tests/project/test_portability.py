@@ -8,20 +8,26 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
+from tests.kits.applications import keys
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.client import ApplicationClient
 
 WITHOUT_LINUX = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/kits/without_linux"), str(ROOT)])}
 
 
+def client_of_keys(reactor: Any, addresses: list[str], **options: Any) -> ApplicationClient:
+    return ApplicationClient(reactor, keys.KEYS, addresses, **options)
+
+
 class WithoutLinuxFeaturesTests(ProcessesTestCase):
-    application = "kv"
+    application = keys.NAME
     cluster_type = LocalCluster  # a forked node would have imported its modules before anything is hidden
 
     def python(self, *arguments: str, directory: str | None = None) -> subprocess.CompletedProcess[str]:
@@ -41,7 +47,7 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
         cluster.start(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         node = cluster.nodes[1]
-        await cluster.connect(KeyValueClient).put(b"key", b"value")
+        await cluster.connect(client_of_keys).propose(keys.Put(b"key", b"value"))
         for command, printed in ((["backup", "saved"], "saved"), (["doctor"], "")):
             done = self.python(
                 "-m", "zlayer_consensus.cli", *command, "--config", "node.toml", directory=node.directory
@@ -51,14 +57,18 @@ class WithoutLinuxFeaturesTests(ProcessesTestCase):
             self.assertNotIn("Traceback", done.stderr)
             self.assertIn(printed, done.stdout)
 
-        client = f"blocking.KeyValueClient([{node.client_address!r}])"
-        program = f"from zlayer_consensus import blocking; print({client}.get('key'))"
+        program = (
+            "from tests.kits.applications import keys\n"
+            "from zlayer_consensus import blocking\n"
+            f"client = blocking.ApplicationClient(keys.KEYS, [{node.client_address!r}])\n"
+            "print(client.query(keys.Get(b'key')))\n"
+        )
         self.assertIn("value=b'value'", self.python("-c", program).stdout)
 
         cluster.kill(1)
         cluster.restart(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        found = await cluster.connect(KeyValueClient).get(b"key")
+        found = await cluster.connect(client_of_keys).query(keys.Get(b"key"))
         self.assertEqual(found and found.value, b"value")
         self.assertNotIn("Traceback", Path(node.log_path).read_text(encoding="utf-8"))
 

@@ -1,25 +1,19 @@
 """Each public name has a status, and ``help`` describes each argument of a stable callable."""
 
-import doctest
 import inspect
 import re
-import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NamedTuple
 
 import pytest
-from twisted.internet.defer import Deferred
-from twisted.internet.testing import MemoryReactorClock
 from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
-from tests.kits.examples import example
+from tests.kits.docstrings import run_example
 from zlayer_consensus import blocking, testing
 from zlayer_consensus._util.functions import with_fields_of
-from zlayer_consensus.contrib import kv, replicated
 
 from ._public_names import is_provisional, public_names, statuses
 
@@ -144,35 +138,27 @@ MAIN: dict[str, Any] = {
     "declare_raft_types": zc.declare_raft_types,
     "Application": zc.Application,
     "node_service": zc.node_service,
-    "Replicated": replicated.Replicated,
     "blocking.ApplicationClient": blocking.ApplicationClient,
-    "KeyValueClient": kv.KeyValueClient,
     "Cluster": testing.Cluster,
 }
 
 
-def run_example(value: Any, names: dict[str, Any]) -> None:
-    test = doctest.DocTestParser().get_doctest(inspect.getdoc(value) or "", {}, value.__name__, None, None)
-    test.globs = names
-    report: list[str] = []
-    failed, attempted = doctest.DocTestRunner(verbose=False).run(test, out=report.append, clear_globs=False)
-    assert attempted and not failed, "".join(report)
-
-
 @pytest.mark.parametrize("name", MAIN)
 def test_example_of_a_main_callable_runs(name: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """An example may use ``Cluster``, ``stock``, and the ``Counter`` of ``Replicated``. Its ``main`` is run, too."""
-    module = ModuleType("example")
-    vars(module).update(Cluster=testing.Cluster, stock=example("stock"))
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    monkeypatch.chdir(tmp_path)
-    run_example(replicated.Replicated, vars(module))
-    run_example(MAIN[name], vars(module))
-    if main := vars(module).get("main"):
-        reactor, results = MemoryReactorClock(), list[object]()
-        _ = Deferred.fromCoroutine(main(reactor)).addBoth(results.append)
-        reactor.pump([0.01] * 500)
-        assert results == [None]
+    run_example(MAIN[name], monkeypatch, tmp_path)
+
+
+def test_docstrings_of_the_toolkit_do_not_refer_to_the_bundled_applications() -> None:
+    reference = re.compile(r"contrib[./]|``Replicated``|replicated class|key-value store")
+    found = []
+    for module, names in public_names().items():
+        if ".contrib" in module:
+            continue
+        for name, value in names.items():
+            texts = [inspect.getdoc(value) or "", *(each.text for _, each in callables_of(name, value))]
+            if any(map(reference.search, texts)):
+                found.append(f"{module}.{name}")
+    assert found == []
 
 
 def test_inherited_fields_are_those_that_apply_and_are_missing() -> None:
