@@ -69,8 +69,7 @@ test-slow: venv ## Run the other tests: the slow ones, and those that need root,
 
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
-VERSION_DEPENDENT := tests/encoding tests/contrib/replicated tests/contrib/replicated/sqlite tests/adapters tests/contrib/kv/adapters tests/processes/test_fork.py
-VERSION_DEPENDENT += --ignore=tests/contrib/replicated/processes
+VERSION_DEPENDENT := tests/encoding tests/adapters tests/processes/test_fork.py
 VERSIONS = $(shell sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
@@ -89,8 +88,7 @@ pythons: ## Run the quick and the slow tests with Python 3.13, and some with 3.1
 	done
 
 # Those that depend most on our dependencies.
-DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/contrib/kv/etcd/test_grpc.py tests/contrib/replicated/sqlite/test_machine.py
-DEPENDENCY_TESTS += tests/contrib/replicated/test_models.py tests/contrib/replicated/test_schedules.py tests/project/test_twisted_assumptions.py
+DEPENDENCY_TESTS := tests/network tests/tls tests/encoding tests/client tests/project/test_twisted_assumptions.py
 LOWEST := $(VENV)-lowest
 
 # The constraints are the lower bounds in setup.cfg, without those of the extra dev.
@@ -108,23 +106,17 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 MACHINE := --scenario tests.kits.applications.registries:migration
-STORE := --scenario tests.contrib.kv.simulation._coordination:scenario
-CLASSES := --scenario tests.contrib.replicated.simulation._shop:scenario
 
 # Most of the known bugs show within these seeds.
-simulate: venv ## Simulate clusters under faults, one for each of some seeds
+simulate:: venv ## Simulate clusters under faults, one for each of some seeds
 	@$(SIMULATE) --seeds 1..8
 	@$(SIMULATE) $(MACHINE) --seeds 1..2
-	@$(SIMULATE) $(STORE) --seeds 1..12
-	@$(SIMULATE) $(CLASSES) --seeds 1..4
 
-soak: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 CLASS_SEEDS=1..5000
+soak:: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 CLASS_SEEDS=1..5000
 	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(MACHINE) --seeds $(or $(MACHINE_SEEDS),$(SEEDS),1..5000)
-	@$(BIN)/python -m zlayer_consensus.testing.simulate $(STORE) --seeds $(or $(SEEDS),1..20000)
-	@$(BIN)/python -m zlayer_consensus.testing.simulate $(CLASSES) --seeds $(or $(CLASS_SEEDS),$(SEEDS),1..5000)
 
-promises: venv ## Take an application through deploys, restarts and floods, on all cores: make promises SEEDS=1..200
+promises:: venv ## Take applications through deploys, restarts and floods, on all cores: make promises SEEDS=1..200
 	@$(BIN)/python -m tests.promises $(or $(SEEDS),1..200)
 
 # Types and documentation take one core each; the simulator then has those that are free.
@@ -137,7 +129,7 @@ SEED ?= 1
 # The size of the large database. Its run takes 25 times as much disk.
 GIGABYTES ?= 2
 
-acceptance: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
+acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
 	@$(BIN)/python -m tests.acceptance.responses --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_all --rounds 10 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.stopped follower --seconds 10 --seed $(SEED)
@@ -160,8 +152,10 @@ acceptance: venv ## Kill, stop and starve real nodes for several minutes, and se
 	@$(BIN)/python -m tests.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 
+FUZZ := tests.fuzz
+
 fuzz: venv ## Search for input that a decoder cannot take: make fuzz SECONDS=600
-	@$(BIN)/python -m tests.contrib.fuzz --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m $(FUZZ) --seconds $(SECONDS) --seed $(SEED)
 
 # How many seeds each gets, and on how many cores: make mutants SEEDS=100 JOBS=4
 mutants: venv ## Put known bugs into copies of the code, and see that the simulator finds each
@@ -184,3 +178,6 @@ clean: ## Remove what the targets made
 	rm -rf .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 	rm -f twisted/plugins/dropin.cache
+
+# The bundled applications change some variables, and add to the targets that have two colons.
+-include tests/contrib/targets.mk

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, Protocol
 
 from twisted.internet.defer import Deferred, DeferredLock, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
@@ -16,11 +17,10 @@ from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
 import zlayer_consensus as zc
-from tests.contrib.kits.simulated_nodes.classes import TimedExecutor, TimedWorker
 from tests.kits.simulated_nodes.node_cluster import START_OF_TIME
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.node import InitialMember
-from zlayer_consensus.status import ReleaseStatus, Status
+from zlayer_consensus.status import Status
 from zlayer_consensus.storage import FileLogStore, FileStateMachine, InlineExecutor
 from zlayer_consensus.testing import MemoryNetwork, SimulatedFileSystem
 from zlayer_consensus.testing._connections import Medium
@@ -28,8 +28,8 @@ from zlayer_consensus.testing._node_internals import NodeInternals, SimulatedNod
 from zlayer_consensus.testing._sites import CLIENT, Endpoint, HttpSocket, client_site
 from zlayer_consensus.testing.simulation._base._time import ProcessClock, Timeline
 
-from ._application import Release, bank
-from ._history import History, Period, Probation, Run, Violation
+from ._bank import Deposit, Release
+from ._history import History, Period, Run, Violation
 
 POLL_SECONDS: Final = 0.5
 _CONFIG: Final = zc.ConsensusConfig(_loop_probe_interval_ms=0)  # it measures nothing in simulated time
@@ -37,13 +37,20 @@ _SEGMENT_BYTES: Final = 256 << 10
 """Small, because a simulated disk keeps reserved space in memory."""
 
 
-class Setup(NamedTuple):
-    """The members, and the seconds that a message takes at most. It takes at least a quarter of that."""
+class Setup(Protocol):
+    """The workload and its members."""
 
-    is_database: bool = False
-    voters: int = 3
-    learners: int = 0
-    delay: float = 0.002
+    @property
+    def voters(self) -> int: ...
+
+    @property
+    def learners(self) -> int: ...
+
+    @property
+    def delay(self) -> float:
+        """The seconds that a message takes at most. It takes at least a quarter of that."""
+
+    def make_cluster(self, seed: int) -> Cluster: ...
 
 
 def _member(node_id: int) -> InitialMember:
@@ -55,12 +62,10 @@ class Process:
 
     def __init__(self, cluster: Cluster, node_id: int, release: Release, disk: SimulatedFileSystem) -> None:
         self.release, self.disk = release, disk
-        self.bank = bank(release, cluster.setup.is_database)
         self.clock = clock = ProcessClock(cluster.timeline, node_id=node_id)
         self.was_ready = self.is_stopping = self.is_slow = False
-        application, member, random = zc.Application(self.bank), _member(node_id), cluster.random
-        machine: Any = application.make_machine()
-        machine.use_threads(lambda name: TimedExecutor(clock) if name == "sqlite queries" else InlineExecutor())
+        application, member, random = cluster.application(release), _member(node_id), cluster.random
+        machine = cluster.make_machine(application, clock)
         files: dict[str, Any] = {"executor": InlineExecutor(), "file_system": disk}
         sizes: dict[str, Any] = {"segment_bytes": _SEGMENT_BYTES, "reserve_bytes": _SEGMENT_BYTES}
         self.node = SimulatedNode(
@@ -75,7 +80,7 @@ class Process:
             clock=clock,
             wall_clock=lambda: START_OF_TIME + cluster.now,
             random=random,
-            make_worker=lambda _name: TimedWorker(clock),
+            **cluster.node_options(clock),
         )
         self.site = client_site(self.node, application, _CONFIG, clock)
         self.connections = Medium(
@@ -89,8 +94,10 @@ class Process:
 
 
 @implementer(IAgentEndpointFactory)
-class Cluster:
+class Cluster(ABC):
     """Starts and stops members, connects clients to them, and writes what it sees of them into the history.
+
+    A workload is a subclass.
 
     :ivar processes: the latest of each member.
     :ivar statuses: of the members that have responded to the last poll.
@@ -98,8 +105,11 @@ class Cluster:
     :ivar deployed: the releases that all members have had, the present one last.
     """
 
-    def __init__(self, setup: Setup, seed: int) -> None:
-        self.setup, self.random, self.history = setup, Random(seed), History()
+    BACKGROUND: ClassVar[tuple[type, ...]]
+    """The activities that go on until all others of their episode have ended."""
+
+    def __init__(self, setup: Setup, seed: int, history: History) -> None:
+        self.setup, self.random, self.history = setup, Random(seed), history
         self.timeline = Timeline()
         self.clock = ProcessClock(self.timeline)
         self.network = MemoryNetwork(self.clock, self.random, streams=True)
@@ -140,8 +150,50 @@ class Cluster:
     def is_running(self, process: Process) -> bool:
         return not process.clock.dead and (process.is_slow or process.clock.paused_until <= self.now)
 
-    def has_failed(self, release: Release) -> bool:
-        return release in self.history.probations and bool(self.history.probations[release].failure)
+    # The workload
+
+    @abstractmethod
+    def application(self, release: Release) -> zc.Application[Any, Any, Any]:
+        """Return the application of a release. Clients keep that of the first one."""
+
+    def make_machine(self, application: zc.Application[Any, Any, Any], clock: ProcessClock) -> Any:
+        return application.make_machine()
+
+    def node_options(self, clock: ProcessClock) -> dict[str, Any]:
+        """Return further arguments for a ``SimulatedNode``."""
+        return {}
+
+    @abstractmethod
+    def make_call(self, method: str, id: int, account: int, seconds: float, *extra: Any) -> Any:
+        """Return a command or a query whose result is the balance of the account."""
+
+    @abstractmethod
+    def make_batch(self, deposits: list[Deposit]) -> Any:
+        """Return the command for a ``Batcher``."""
+
+    @abstractmethod
+    def make_statement(self, account: int) -> Any:
+        """Return the query for the balance of an account, and the ids of its payments in their order."""
+
+    @abstractmethod
+    def as_json(self, call: Any) -> object:
+        """Return a call as a client in JSON sends it."""
+
+    @abstractmethod
+    def cost_of(self, method: str, seconds: float) -> float:
+        """Return for how many seconds a call keeps a member from running others."""
+
+    @abstractmethod
+    def runs_commands(self, status: Status) -> bool:
+        """Return whether a member is a leader that has taken over."""
+
+    @abstractmethod
+    def follow(self, process: Process, status: Status) -> set[str]:
+        """Take note of a member's status, and return the kinds of problems that it has good reason to show."""
+
+    @abstractmethod
+    def check(self) -> Iterator[Violation]:
+        """Yield every violation in the history."""
 
     # Members
 
@@ -208,7 +260,7 @@ class Cluster:
         pool.retryAutomatically = False
         members = [member] if member else self.random.sample(self.voters, len(self.voters))
         addresses = [_member(each).client_address for each in members]
-        agent, application = Agent.usingEndpointFactory(self.clock, self, pool), bank(Release(), self.setup.is_database)
+        agent, application = Agent.usingEndpointFactory(self.clock, self, pool), self.application(Release())
         return ApplicationClient(self.clock, application, addresses, discover=not member, clock=self.clock, agent=agent)
 
     def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
@@ -244,20 +296,9 @@ class Cluster:
         for at, status in self.statuses.items():
             process = self.processes[at]
             process.was_ready |= status.ready
-            if (release := status.release) is not None:
-                leads = status.leads and 0 < release.number == release.leading and not release.pending
-                has_leader |= leads and not process.is_stopping
-                self._follow_probation(process.release, release, leads)
-            expected = "release_failed" if self.has_failed(process.release) else ""
-            problems |= {each.kind for each in status.problems} - {expected}
+            has_leader |= self.runs_commands(status) and not process.is_stopping
+            expected = self.follow(process, status)
+            problems |= {each.kind for each in status.problems} - expected
         if not has_leader:
             history.replacements.append(Period(self.now - POLL_SECONDS, self.now + POLL_SECONDS))
         history.problems.append((self.now, problems))
-
-    def _follow_probation(self, release: Release, status: ReleaseStatus, leads: bool) -> None:
-        if leads or status.failure:
-            probation = self.history.probations.setdefault(release, Probation(Period(self.now, self.now)))
-            if status.failure:
-                probation.failure, probation.failed_method = status.failure, status.failed_method
-            elif status.is_on_probation:
-                probation.period.end = self.now

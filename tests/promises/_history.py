@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 import attrs
 
-from ._application import Release
+from ._bank import Release
 
 CLIENT, JSON_CLIENT = 0, -1
 """They stand for remote clients where a member's id is expected. So do the results of :func:`pinned_to`."""
@@ -82,15 +82,6 @@ class LiveQuery:
     error: str = ""
 
 
-@attrs.define
-class Probation:
-    """From when a release was first seen to lead until it was last seen on probation, and why it has failed."""
-
-    period: Period
-    failure: str = ""
-    failed_method: str = ""
-
-
 class Violation(NamedTuple):
     """A broken promise. ``kind`` is the same whenever it is broken in the same way."""
 
@@ -109,7 +100,7 @@ class History:
     :param slow_leaders: when the leader's event loop was slow.
     :param starts: when a voter was started, its id, and its release.
     :param start_times: when each member was started, learners included.
-    :param floods: the calls of each flood above the capacity.
+    :param floods: the calls that were made above the capacity, by flood.
     :param problems: the kinds that any member has shown at each poll, except for a failed release that it still has.
     :param statements: the balance and the payments of each account at the end.
     :param violations: those that show without a check.
@@ -125,7 +116,6 @@ class History:
     start_times: dict[int, list[float]] = attrs.Factory(dict)
     floods: list[list[Call]] = attrs.Factory(list)
     live_queries: list[LiveQuery] = attrs.Factory(list)
-    probations: dict[Release, Probation] = attrs.Factory(dict)
     problems: list[tuple[float, set[str]]] = attrs.Factory(list)
     statements: dict[int, tuple[int, list[int]]] = attrs.Factory(dict)
     violations: list[Violation] = attrs.Factory(list)

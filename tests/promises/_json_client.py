@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -14,35 +14,35 @@ from zlayer_consensus.client._calls import Calls, unparsed
 from zlayer_consensus.client._live_queries import LiveQueries
 from zlayer_consensus.errors import DomainError, RequestRefused, for_python
 
-from ._application import AccountClosed
+from ._bank import AccountClosed
 
 
 class JsonClient:
-    """Takes the same calls as the client whose connections it uses. A form's validator takes the call's seconds."""
+    """Takes the same calls as the client whose connections it uses.
 
-    def __init__(self, client: ApplicationClient[Any, Any]) -> None:
+    :param as_json: returns a call as a value of JSON.
+    """
+
+    def __init__(self, client: ApplicationClient[Any, Any], as_json: Callable[[Any], object]) -> None:
+        self._as_json = as_json
         members = client._calls._cluster.connection
         self._calls = Calls(members, ANY_IN_JSON)
         self._live = LiveQueries(members, self._calls)
 
     def propose(self, call: Any, timeout: float) -> Deferred[Any]:
-        return Deferred.fromCoroutine(_result(self._calls.propose(_as_json(call), timeout, unparsed)))
+        return Deferred.fromCoroutine(_result(self._calls.propose(self._encode(call), timeout, unparsed)))
 
     def query(self, call: Any, timeout: float) -> Deferred[Any]:
-        return Deferred.fromCoroutine(_result(self._calls.query(_as_json(call), timeout, False, unparsed)))
+        return Deferred.fromCoroutine(_result(self._calls.query(self._encode(call), timeout, False, unparsed)))
 
     async def watch(self, call: Any) -> AsyncIterator[Any]:
         known = b""
         while True:
-            known, data = await self._live.next_result(_as_json(call), known, None)
+            known, data = await self._live.next_result(self._encode(call), known, None)
             yield json.loads(data)
 
-
-def _as_json(call: Any) -> bytes:
-    arguments = dict(call.arguments)
-    if "form" in arguments:
-        arguments["form"] = {"seconds": arguments["seconds"]}
-    return json.dumps({call.name: arguments}).encode()
+    def _encode(self, call: Any) -> bytes:
+        return json.dumps(self._as_json(call)).encode()
 
 
 async def _result(sending: Awaitable[Any]) -> Any:

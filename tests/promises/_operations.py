@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from random import Random
 from typing import Final, NamedTuple, Self
 
 from zlayer_consensus.errors import ConsensusError
 
-from ._application import Release
+from ._bank import Release
 from ._cluster import Cluster
 from ._history import Period
 from ._traffic import Caller, spread
 
-_ROLLOUT_SECONDS: Final = 150.0
-"""How long an operator waits for one member. A probation starts again if its leader is lost."""
+ROLLOUT_SECONDS: Final = 150.0
+"""How long an operator waits for one member."""
 
 
 @asynccontextmanager
@@ -30,69 +30,16 @@ async def _outage(cluster: Cluster, kind: str, at: int) -> AsyncIterator[None]:
         period.end = cluster.now
 
 
-class Rollout(NamedTuple):
-    """One member after the other is restarted, voters first. A bad release is rolled back, even if it has passed.
-
-    :param change: ``restart``, ``good``, ``additive``, ``migration``, ``rollback``, or the method that is broken.
-    :param waits_for_probation: as ``status --wait`` does. Kubernetes waits only for readiness.
-    :param reaction: the seconds before the rollback of a bad release.
-    """
-
-    change: str
-    is_shuffled: bool
-    waits_for_probation: bool
-    downtime: float
-    reaction: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        broken = random.choice(("deposit", "balance", "balance", "split", "share"))
-        change = random.choice(("restart", "good", "good", "additive", "migration", "rollback", broken, broken))
-        return cls(change, random.random() < 0.5, random.random() < 0.6, spread(random, 0.1, 8), spread(random, 5, 90))
-
-    def _release(self, cluster: Cluster) -> Release:
-        present, newest = cluster.deployed[-1], cluster.newest
-        if self.change == "restart":
-            return present
-        if self.change == "rollback":  # nothing is promised for one behind a migration that is not additive
-            former = [each for each in cluster.deployed if each != present and each.moves == present.moves]
-            return former[-1] if former else present
-        moves, additions = newest.moves + (self.change == "migration"), newest.additions + (self.change == "additive")
-        broken = "" if self.change in ("good", "additive", "migration") else self.change
-        cluster.newest = Release(newest.number + 1, moves, additions, broken)
-        return cluster.newest
-
-    async def run(self, caller: Caller) -> None:
-        cluster, release, done = caller.cluster, self._release(caller.cluster), list[int]()
-        voters = caller.random.sample(cluster.voters, len(cluster.voters)) if self.is_shuffled else cluster.voters[::-1]
-        for at in voters + cluster.learners:
-            done.append(at)
-            await self._restart(cluster, at, release)
-            if cluster.has_failed(release) and release.moves == cluster.deployed[-1].moves:
-                break
-        else:
-            if not release.broken:
-                cluster.deployed.append(release)
-                return
-        await cluster.sleep(self.reaction)
-        for at in reversed(done):
-            await self._restart(cluster, at, cluster.deployed[-1])
-
-    async def _restart(self, cluster: Cluster, at: int, release: Release) -> None:
-        def is_done() -> bool:
-            if (status := cluster.statuses.get(at)) is None or status.release is None:
-                return False
-            is_waiting = self.waits_for_probation and status.release.is_on_probation
-            return cluster.has_failed(release) or (status.ready and not is_waiting)
-
-        async with _outage(cluster, "restart", at):
-            await cluster.stop(at)
-            await cluster.sleep(self.downtime)
-            cluster.note(f"--- node {at} starts with {release}")
-            await cluster.start(at, release)
-        if not await cluster.until(is_done, _ROLLOUT_SECONDS):
-            status = cluster.processes[at].node.metrics()
-            cluster.violated(3, "a rollout is stuck", f"node {at}: {status.not_ready}; {status.release}")
+async def restart(cluster: Cluster, at: int, release: Release, downtime: float, is_done: Callable[[], bool]) -> None:
+    """Restart a member with a release, and wait until the operator may go on to the next."""
+    async with _outage(cluster, "restart", at):
+        await cluster.stop(at)
+        await cluster.sleep(downtime)
+        cluster.note(f"--- node {at} starts with {release}")
+        await cluster.start(at, release)
+    if not await cluster.until(is_done, ROLLOUT_SECONDS):
+        status = cluster.processes[at].node.metrics()
+        cluster.violated(3, "a rollout is stuck", f"node {at}: {status.not_ready}; {status.release}")
 
 
 class Transfer(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from random import Random
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -12,16 +12,15 @@ from twisted.python.failure import Failure
 
 from zlayer_consensus.testing.simulation._run import _divert_log
 
-from ._application import ACCOUNTS, CLOSED_ACCOUNT, OBSERVERS, Bank
-from ._checks import QUIET_SECONDS, check
+from ._bank import ACCOUNTS, CLOSED_ACCOUNT, OBSERVERS
+from ._checks import QUIET_SECONDS
 from ._cluster import Cluster, Setup
 from ._history import History
-from ._operations import Fault, Rollout, Transfer
-from ._traffic import BadInput, Batches, Bursts, Caller, Flood, LiveQueries, Orders, SlowCalls, Steady, spread
+from ._traffic import Caller, spread
 
-_BACKGROUND: Final = (Steady, LiveQueries)
-"""These go on until all other activities of their episode have ended."""
-_OCCASIONAL: Final = (Bursts, Bursts, Flood, Flood, SlowCalls, BadInput, Orders, Orders, Transfer, Fault, Batches)
+MEMBERS: Final = ((3, 0), (3, 0), (3, 0), (3, 1), (5, 0))
+"""The numbers of voters and learners that a plan may have."""
+DELAYS: Final = (0.001, 0.004, 0.02)
 _DRAIN_SECONDS, _LONGEST_SECONDS = 600.0, 15_000.0
 _SHOWN_EVENTS: Final = 25
 
@@ -51,19 +50,18 @@ class Plan(NamedTuple):
     seed: int = 0
 
 
-def draw(seed: int) -> Plan:
-    """Return a plan with a random subset of the activities, since one often keeps another from reaching a bug."""
-    random = Random(seed)
-    voters, learners = random.choice(((3, 0), (3, 0), (3, 0), (3, 1), (5, 0)))
-    setup = Setup(random.random() < 0.4, voters, learners, random.choice((0.001, 0.004, 0.02)))
-    background = [each.draw(random) for each in _BACKGROUND if random.random() < 0.7]
-    occasional = [each for each in _OCCASIONAL if random.random() < 0.5]
+def draw_episodes(
+    random: Random, background_kinds: Sequence[Any], occasional_kinds: Sequence[Any], rollout_kind: Any
+) -> list[Episode]:
+    """Return episodes with a random subset of the activities, since one often keeps another from reaching a bug."""
+    background = [each.draw(random) for each in background_kinds if random.random() < 0.7]
+    occasional = [each for each in occasional_kinds if random.random() < 0.5]
     has_rollouts, episodes = random.random() < 0.8, []
     for _ in range(random.randint(2, 3)):
         middle = spread(random, 5, 30)
         starts: list[tuple[float, Activity]] = [(0, each) for each in background]
         if has_rollouts and random.random() < 0.8:
-            starts.append((middle, rollout := Rollout.draw(random)))
+            starts.append((middle, rollout := rollout_kind.draw(random)))
             middle += rollout.downtime
         for kind in (each for each in occasional if random.random() < 0.6):
             # Activities meet only if they start close to each other. A takeover is over in half a second.
@@ -72,7 +70,7 @@ def draw(seed: int) -> Plan:
             starts.append((round(max(0, start), 2), kind.draw(random)))
         idle = 3700 if random.random() < 0.005 else spread(random, 0.1, 150)  # an hour ends sessions
         episodes.append(Episode([Step(*each, random.getrandbits(16)) for each in starts], idle))
-    return Plan(setup, episodes, seed)
+    return episodes
 
 
 async def _run_episode(cluster: Cluster, episode: Episode) -> None:
@@ -82,7 +80,7 @@ async def _run_episode(cluster: Cluster, episode: Episode) -> None:
         await step.activity.run(Caller(cluster, Random(step.seed), lambda: is_wanted))
 
     def take_all(*, in_background: bool) -> Deferred[list[None]]:
-        steps = [each for each in episode.steps if isinstance(each.activity, _BACKGROUND) == in_background]
+        steps = [each for each in episode.steps if isinstance(each.activity, cluster.BACKGROUND) == in_background]
         return gatherResults([Deferred.fromCoroutine(take(each)) for each in steps], consumeErrors=True)
 
     is_wanted, background = True, take_all(in_background=True)
@@ -107,7 +105,7 @@ async def _live(cluster: Cluster, plan: Plan) -> None:
     await cluster.until(is_quiet, _DRAIN_SECONDS)
     for account in (*ACCOUNTS, CLOSED_ACCOUNT):
         node = cluster.random.choice(list(cluster.processes.values())).node
-        cluster.history.statements[account] = await node.query(Bank.statement(account))
+        cluster.history.statements[account] = await node.query(cluster.make_statement(account))
 
 
 def run(plan: Plan) -> History:
@@ -129,7 +127,7 @@ def run(plan: Plan) -> History:
 
 
 def _run(plan: Plan, log_observers: list[Any]) -> History:
-    cluster, ended = Cluster(plan.setup, plan.seed), list[Failure | None]()
+    cluster, ended = plan.setup.make_cluster(plan.seed), list[Failure | None]()
     history = cluster.history
     log_observers.append(cluster.logged)
     OBSERVERS.append(cluster.method_started)
@@ -138,7 +136,7 @@ def _run(plan: Plan, log_observers: list[Any]) -> History:
     history.end = cluster.now
     gc.collect()  # logs the errors that no Deferred has handled
     if ended == [None]:
-        history.violations += check(history)
+        history.violations += cluster.check()
     elif not history.violations:
         cluster.violated(1, "the run does not end", "".join(each.getTraceback() for each in ended if each))
     for node_id in cluster.processes:
@@ -146,9 +144,9 @@ def _run(plan: Plan, log_observers: list[Any]) -> History:
     return history
 
 
-def first_violations(seed: int) -> dict[str, str]:
-    """Run a seed, and return the first violation of each kind."""
-    found = reversed(run(draw(seed)).violations)
+def first_violations(plan: Plan) -> dict[str, str]:
+    """Run a plan, and return the first violation of each kind."""
+    found = reversed(run(plan).violations)
     return {each.kind: f"promise {each.promise} at {each.time:.2f} s: {each.kind}: {each.text}" for each in found}
 
 

@@ -1,4 +1,4 @@
-"""What callers do. Each kind of traffic draws its sizes over several powers of ten."""
+"""What callers do in every workload. Each kind of traffic draws its sizes over several powers of ten."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ from twisted.python.failure import Failure
 import zlayer_consensus as zc
 from zlayer_consensus.errors import CallFailed, ConsensusError, IndeterminateError
 
-from ._application import ACCOUNTS, CLOSED_ACCOUNT, MAX_ITEMS, Bank, Deposit, Form
+from ._bank import ACCOUNTS, CLOSED_ACCOUNT, MAX_ITEMS, Deposit
 from ._cluster import Cluster
 from ._history import CLIENT, JSON_CLIENT, QUERIES, Call, LiveQuery, Period, is_client, member_of, pinned_to
 from ._json_client import JsonClient
 
 ROUTES: Final = ("leader", "follower", "client", "pinned client", "client in JSON")
-_MOST_CALLS: Final = 3000
+MOST_CALLS: Final = 3000
 """Bounds a flood and a loop of bursts, and with them the real time of a run."""
-_QUERY_THREADS, _BATCH_SECONDS = 4, 0.025
-"""Of a database; see :func:`cost_of`."""
 
 
 def spread(random: Random, least: float, most: float) -> float:
@@ -31,17 +29,8 @@ def spread(random: Random, least: float, most: float) -> float:
     return float(f"{exp(random.uniform(log(least), log(most))):.2g}")
 
 
-def _timeout(random: Random) -> float:
+def draw_timeout(random: Random) -> float:
     return random.choice((1, 2, 10, 10, 10, 60))
-
-
-def cost_of(cluster: Cluster, method: str, seconds: float) -> float:
-    """Return the inverse of the capacity. A database runs several queries at once, but commits each batch first."""
-    if not cluster.setup.is_database:
-        return seconds
-    if method in QUERIES:
-        return seconds / _QUERY_THREADS
-    return seconds + 2 * cluster.setup.delay * min(1, seconds / _BATCH_SECONDS)
 
 
 class Caller:
@@ -72,7 +61,7 @@ class Caller:
         if is_client(at):
             if at not in self._clients:
                 client = self.cluster.client(member_of(at))
-                self._clients[at] = JsonClient(client) if at == JSON_CLIENT else client
+                self._clients[at] = JsonClient(client, self.cluster.as_json) if at == JSON_CLIENT else client
             return self._clients[at], lambda: False
         process = self.cluster.processes[at]
         is_running = process.was_ready and not process.is_stopping and self.cluster.is_running(process)
@@ -83,7 +72,7 @@ class Caller:
         if (target, timeout) not in self._batchers:
             clock = self.cluster.clock if is_client(at) else self.cluster.processes[at].clock
             self._batchers[target, timeout] = zc.Batcher(
-                lambda deposits: target.propose(Bank.deposit_many(deposits), timeout=timeout),
+                lambda deposits: target.propose(self.cluster.make_batch(deposits), timeout=timeout),
                 clock=clock,
                 max_items=MAX_ITEMS,
             )
@@ -96,7 +85,7 @@ class Caller:
             return succeed(None)
         target, has_ended = program
         account = CLOSED_ACCOUNT if self.random.random() < 0.03 else self.random.choice(ACCOUNTS)
-        cost = cost_of(cluster, method, seconds)
+        cost = cluster.cost_of(method, seconds)
         call = Call(len(calls) + 1, at, method, account, seconds, cost, extra, timeout, cluster.now)
         calls.append(call)
 
@@ -119,29 +108,8 @@ class Caller:
             sent = batcher(Deposit(call.id, account, seconds))
         else:
             send: Any = target.query if method in QUERIES else target.propose
-            arguments = [Form(seconds=0.0)] if method == "submit" else extra
-            sent = send(getattr(Bank, method)(call.id, account, seconds, *arguments), timeout=timeout)
+            sent = send(cluster.make_call(method, call.id, account, seconds, *extra), timeout=timeout)
         return sent.addTimeout(timeout + 30, cluster.clock).addBoth(ended)  # that of a dead process may never fire
-
-
-class Steady(NamedTuple):
-    """Quick commands and queries on all routes. With ``bug_share``, so many of them meet the old bug."""
-
-    rate: float
-    bug_share: float
-    timeout: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        return cls(spread(random, 0.2, 8), random.choice((0, 0.02, 0.1, 0.1, 0.4)), _timeout(random))
-
-    async def run(self, caller: Caller) -> None:
-        random = caller.random
-        while caller.is_wanted():
-            method = random.choice(("deposit", "balance", "split", "share", "submit"))
-            parts = [int(random.random() >= self.bug_share)] if method in ("split", "share") else []
-            _ = caller.call(caller.choose(), method, 0.001, *parts, timeout=self.timeout)
-            await caller.cluster.sleep(random.expovariate(self.rate))
 
 
 class Bursts(NamedTuple):
@@ -157,10 +125,10 @@ class Bursts(NamedTuple):
     @classmethod
     def draw(cls, random: Random) -> Self:
         size = round(max(spread(random, 1, 1000), spread(random, 1, 1000)))
-        rounds = random.choice((1, min(100, _MOST_CALLS // 2 // size)))
+        rounds = random.choice((1, min(100, MOST_CALLS // 2 // size)))
         route = random.choice(ROUTES if rounds == 1 else ("members", "members", "members", "client"))
         method = "deposit" if random.random() < 0.8 else "balance"
-        return cls(route, method, size, rounds, spread(random, 0.0001, 0.005), _timeout(random))
+        return cls(route, method, size, rounds, spread(random, 0.0001, 0.005), draw_timeout(random))
 
     async def run(self, caller: Caller) -> None:
         callers = caller.cluster.processes if self.route == "members" else [caller.choose(self.route)]
@@ -184,9 +152,9 @@ class Batches(NamedTuple):
     @classmethod
     def draw(cls, random: Random) -> Self:
         size = round(spread(random, 1, 600))
-        rounds = random.randint(1, min(50, _MOST_CALLS // 2 // size))
+        rounds = random.randint(1, min(50, MOST_CALLS // 2 // size))
         route = random.choice(("leader", "follower", "client", "pinned client"))
-        return cls(route, size, rounds, spread(random, 0.01, 1), _timeout(random))
+        return cls(route, size, rounds, spread(random, 0.01, 1), draw_timeout(random))
 
     async def run(self, caller: Caller) -> None:
         at = caller.choose(self.route)
@@ -195,93 +163,6 @@ class Batches(NamedTuple):
             calls += [caller.call(at, "deposit_many", 0.0001, timeout=self.timeout) for _ in range(self.size)]
             await caller.cluster.sleep(self.interval)
         await gatherResults(calls)
-
-
-class Flood(NamedTuple):
-    """Calls arrive at ``load`` times the capacity, whatever becomes of them."""
-
-    route: str
-    method: str
-    load: float
-    seconds: float
-    timeout: float
-    duration: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        method, timeout = random.choice(("deposit", "submit", "balance", "balance")), _timeout(random)
-        load, duration = max(spread(random, 0.1, 10), spread(random, 0.1, 10)), timeout + spread(random, 8, 45)
-        seconds = min(timeout / 20, max(spread(random, 0.02, 0.2), round(load * duration / _MOST_CALLS, 3)))
-        return cls(random.choice(ROUTES), method, load, seconds, timeout, duration)
-
-    async def run(self, caller: Caller) -> None:
-        cluster, at, calls = caller.cluster, caller.choose(self.route), list[Deferred[Call | None]]()
-        start, rate = cluster.now, self.load / cost_of(cluster, self.method, self.seconds)
-        while cluster.now < start + self.duration and len(calls) < 2 * _MOST_CALLS and caller.program(at):
-            while len(calls) <= (cluster.now - start) * rate:
-                calls.append(caller.call(at, self.method, self.seconds, timeout=self.timeout))
-            await cluster.sleep(self.seconds * caller.random.uniform(0.5, 1))
-        if (ended := [each for each in await gatherResults(calls) if each]) and self.load > 1:
-            cluster.history.floods.append(ended)
-
-
-class SlowCalls(NamedTuple):
-    """A method that is usually quick takes long for a few calls in a row."""
-
-    route: str
-    method: str
-    calls: int
-    seconds: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        method = random.choice(("deposit", "deposit", "balance"))
-        return cls(random.choice(ROUTES), method, random.randint(1, 6), spread(random, 0.5, 4))
-
-    async def run(self, caller: Caller) -> None:
-        at = caller.choose(self.route)
-        for _ in range(self.calls):
-            await caller.call(at, self.method, self.seconds)
-
-
-class BadInput(NamedTuple):
-    """A caller meets the old bug, and tries again a few times."""
-
-    method: str
-    calls: int
-    interval: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        return cls(random.choice(("split", "share")), random.randint(1, 8), spread(random, 0.3, 5))
-
-    async def run(self, caller: Caller) -> None:
-        at = caller.choose()
-        for _ in range(self.calls):
-            await caller.call(at, self.method, 0.001, 0)
-            await caller.cluster.sleep(self.interval)
-
-
-class Orders(NamedTuple):
-    """Commands set timers that are due after ``takes`` seconds, or enqueue tasks that run for so long."""
-
-    kind: str
-    calls: int
-    takes: float
-    interval: float
-
-    @classmethod
-    def draw(cls, random: Random) -> Self:
-        kind, calls = random.choice(("timer", "mail", "collect", "collect")), round(spread(random, 1, 50))
-        takes = (
-            spread(random, 0.001, 0.05) if kind == "mail" else max(spread(random, 0.01, 30), random.randint(-30, 30))
-        )
-        return cls(kind, calls, takes, spread(random, 0.01, 60 / calls))
-
-    async def run(self, caller: Caller) -> None:
-        for _ in range(self.calls):
-            _ = caller.call(caller.choose(), "order", 0.001, self.kind, self.takes, timeout=60)
-            await caller.cluster.sleep(self.interval)
 
 
 class LiveQueries(NamedTuple):
@@ -303,7 +184,7 @@ async def _keep_watching(caller: Caller, at: int, account: int) -> None:
 
     async def watch(target: zc.Calls[Any, Any], live: LiveQuery, has_ended: Callable[[], bool]) -> None:
         try:
-            async for balance in target.watch(Bank.balance(0, account, 0.001)):
+            async for balance in target.watch(cluster.make_call("balance", 0, account, 0.001)):
                 live.results.append((cluster.now, balance))
             live.error = "without an error"
         except CancelledError:

@@ -2,53 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Annotated, Any, ClassVar, Final, NamedTuple
+from typing import Annotated, Any, ClassVar, Final
 
 from pydantic import AfterValidator, BaseModel
 
 import zlayer_consensus as zc
 from tests.contrib.kits.simulated_nodes.classes import spend
+from tests.promises._bank import ACCOUNTS, CLOSED_ACCOUNT, MAX_ITEMS, AccountClosed, Deposit, Release, observe
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
-ACCOUNTS: Final = range(3)
-CLOSED_ACCOUNT: Final = 9
 SCHEDULE_SECONDS: Final = 20
-MAX_ITEMS: Final = 256
-"""The most payments in one command."""
-OBSERVERS: Final[list[Callable[[Release, str, int], object]]] = []
-"""Called with the release, the method and the id of each call that starts to run."""
-
-
-class Release(NamedTuple):
-    """A version of the code.
-
-    :param moves: how many migrations it has that move the balances to a new field or table. They are not additive.
-    :param additions: how many additive migrations it has. Only a database can have any.
-    :param broken: the method that always fails.
-    """
-
-    number: int = 1
-    moves: int = 0
-    additions: int = 0
-    broken: str = ""
 
 
 class NewBug(Exception):
     pass
 
 
-@dataclass
-class AccountClosed(zc.DomainError):
-    account: int
-
-
 def _start(release: Release, method: str, id: int, seconds: float) -> None:
-    for observer in OBSERVERS:
-        observer(release, method, id)
+    observe(release, method, id)
     spend(seconds)
     if method == release.broken:
         raise NewBug(f"release {release.number} is broken")
@@ -65,13 +39,6 @@ class Form(BaseModel):
 
     seconds: Annotated[float, AfterValidator(_validate)] = 0.0
     note: str = ""
-
-
-@dataclass(frozen=True)
-class Deposit:
-    id: int
-    account: int
-    seconds: float
 
 
 class Bank(replicated.Replicated, refusals=AccountClosed):
