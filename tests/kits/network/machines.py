@@ -33,7 +33,9 @@ __all__ = ["INIT", "MISSING", "Machines"]
 
 INIT = r"""
 start_nodes() {  # types the commands that "init" or "restore" has printed for other machines, and waits for the nodes
-    [ ! -f stock.py ] || for folder in $1/node-*; do cp stock.py $folder; done
+    for module in stock.py stock_v2.py; do
+        [ ! -f $module ] || for folder in $1/node-*; do cp $module $folder; done
+    done
     . <(sed -nE 's/^ +(start=|load=|tar )/\1/p' printed) >/dev/null
     [ -z "${PAGE_BOOTSTRAPS-}" ] || return 0
     . <(sed -nE 's/^ +(zconsensus bootstrap)/command \1/p' printed) >/dev/null 2>&1
