@@ -93,9 +93,7 @@ def test_file_is_read_at_the_start_and_variables_take_precedence(
     assert sorted(os.listdir(tmp_path / "etc")) == ["data", "node.toml"]
 
 
-@pytest.mark.parametrize(
-    ("key", "value"), [("log.level", "debug"), ("node.application", "kv"), ("node.application", f"{__name__}:TOKEN")]
-)
+@pytest.mark.parametrize(("key", "value"), [("log.level", "debug"), ("node.application", f"{__name__}:TOKEN")])
 def test_setting_that_would_have_no_effect_is_refused(monkeypatch: pytest.MonkeyPatch, key: str, value: str) -> None:
     variable = f"ZCONSENSUS_{key.upper().replace('.', '__')}"
     monkeypatch.setenv(variable, value)

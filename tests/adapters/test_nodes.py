@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import io
-import signal
-import subprocess
-import sys
 import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -24,8 +21,9 @@ from zope.interface import implementer
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
+from tests.kits.cases import programs
 from tests.kits.real_nodes.deployment import wait_for
-from tests.kits.system import child_environment, free_ports
+from tests.kits.system import free_ports
 from tests.kits.threads import in_thread
 from zlayer_consensus import aio, blocking
 from zlayer_consensus._adapters import node as adapter
@@ -497,85 +495,11 @@ async def check_types(application: zc.Application[str, bool, list[str]]) -> None
         assert_type(await anext(other.changes()), zc.Change[str, bool])
 
 
-START = """
-import os, signal, sys, time
-import zlayer_consensus as zc
-from zlayer_consensus.contrib import replicated
-from zlayer_consensus import blocking
-from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-
-class Rows(ReplicatedDatabase):
-    migrations = {"table": "CREATE TABLE t (n)"}
-
-    @replicated.command
-    def add(self) -> int:
-        self.db.execute("INSERT INTO t VALUES (1)")
-        return self.db.execute("SELECT count(*) FROM t").fetchone()[0]
-
-members = [zc.InitialMember(1, *sys.argv[1:])]
-config = zc.ConsensusConfig(release_label="1")  # python -c leaves no source
-node = blocking.Node(1, members, "data", Rows, config=config)
-"""
-
-
-class Program:
-    """Runs programs that have the same node."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self._addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
-
-    def start(self, text: str) -> subprocess.Popen[str]:
-        command, pipe = [sys.executable, "-u", "-c", START + text, *self._addresses], subprocess.PIPE
-        options: dict[str, Any] = {"stdin": pipe, "stdout": pipe, "stderr": pipe, "env": child_environment()}
-        return subprocess.Popen(command, cwd=self._directory, text=True, **options)
-
-    def run(self, text: str) -> tuple[int, str, str]:
-        process = self.start(text)
-        try:
-            output, errors = process.communicate(timeout=TIMEOUT)
-        finally:
-            process.kill()
-        return process.returncode, output, errors
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(("end", "code"), [("", 0), ("os.kill(os.getpid(), signal.SIGINT); node.when_stopped()", -2)])
-def test_program_that_exits_without_shutdown_stops_its_node_gracefully(tmp_path: Path, end: str, code: int) -> None:
-    text = f"""
-signal.signal(signal.SIGINT, signal.default_int_handler)
-node.start().while_leader(lambda node, leadership: leadership.ended.wait() and print("work has ended"))
-print(node.propose(Rows.add()))
-{end}
-"""
-    found, output, errors = Program(tmp_path).run(text)
-    assert (found, output) == (code, "1\nwork has ended\n")
-    assert errors.endswith("KeyboardInterrupt\n") if code else errors == ""
+class TestPrograms(programs.ProgramCases):
+    start = """
+from tests.kits.applications.counter import COUNTER, Add
 
-
-@pytest.mark.slow
-def test_forked_child_cannot_use_the_node_and_keeps_neither_its_ports_nor_its_lock(tmp_path: Path) -> None:
-    text = """
-with node:
-    node.propose(Rows.add())
-    if not os.fork():
-        for call in (lambda: node.propose(Rows.add()), node.changes, node.shutdown, lambda: node.is_leader):
-            try:
-                call()
-            except RuntimeError as error:
-                print("after a fork" in str(error), end=" ")
-        sys.exit()
-    os.wait()
-    print(node.propose(Rows.add()))
-    if not os.fork():
-        os.kill(os.getppid(), signal.SIGKILL)
-        sys.stdin.read()
-        os._exit(0)
-    time.sleep(60)
+node = blocking.Node(1, members, "data", COUNTER)
+add = Add()
 """
-    program = Program(tmp_path)
-    with program.start(text) as parent:  # the second child lives until the end of this block closes its input
-        assert parent.stdout is not None
-        assert parent.stdout.readline() == "True True True True 2\n"
-        assert parent.wait(TIMEOUT) == -signal.SIGKILL
-        assert program.run("print(node.start().propose(Rows.add()))") == (0, "3\n", "")

@@ -16,6 +16,7 @@ from click.testing import CliRunner
 from twisted.internet.defer import Deferred
 from twisted.internet.threads import deferToThread
 
+from tests.kits.applications.keys import NAME
 from tests.kits.cli import flip, records, segments
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase, peer_tls
@@ -30,7 +31,7 @@ JSON = {"Content-Type": "application/json"}
 
 @pytest.mark.slow
 class DisasterTestCase(ProcessesTestCase):
-    application = "kv"
+    application = NAME
 
     async def start_cluster(self, count: int) -> LocalCluster:
         """Starts nodes, and waits until they are ready."""
@@ -43,20 +44,17 @@ class DisasterTestCase(ProcessesTestCase):
     def data(cluster: LocalCluster, node_id: int) -> Path:
         return Path(cluster.nodes[node_id].directory) / "data"
 
-    async def put(self, cluster: LocalCluster, node_id: int, keys: Iterable[str]) -> int:
-        """Puts keys, each with itself as its value; returns the last revision."""
-        revision = 0
+    async def put(self, cluster: LocalCluster, node_id: int, keys: Iterable[str]) -> None:
+        """Puts keys, each with itself as its value."""
         for key in keys:
-            code, _, body = await cluster.request(node_id, "PUT", f"/v1/kv/{key}", body=key.encode())
+            code, _, body = await cluster.request(node_id, "PUT", f"/v1/keys/{key}", body=key.encode())
             self.assertEqual(200, code, body)
-            revision = json.loads(body)["revision"]
-        return revision
 
     async def missing(self, cluster: LocalCluster, node_id: int, keys: Iterable[str]) -> list[str]:
         """Returns the keys that a linearizable read does not find."""
         gone = []
         for key in keys:
-            code, _, body = await cluster.request(node_id, "GET", f"/v1/kv/{key}")
+            code, _, body = await cluster.request(node_id, "GET", f"/v1/keys/{key}")
             if code == 404:
                 gone.append(key)
             else:
@@ -72,7 +70,7 @@ class DisasterTestCase(ProcessesTestCase):
             except ClusterFailed:  # a node that has just started contacts its peers before it responds
                 seen = []
             if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
-                self.assertEqual(1, len({each["application_status"]["store"]["digest"] for each in seen}))
+                self.assertEqual(1, len({each["application_status"]["keys"]["digest"] for each in seen}))
                 return seen[0]
             self.assertLess(time.monotonic(), end, seen)
             await cluster.sleep(0.05)
@@ -305,7 +303,7 @@ class LostMajorityTests(DisasterTestCase):
         for node_id in survivors:
             cluster.kill(node_id, signal.SIGSTOP)
         unknown = [f"unknown-{n}" for n in range(5)]
-        lost_revision = await self.put(cluster, leader, unknown)
+        await self.put(cluster, leader, unknown)
         for node_id in (*lost, *survivors):
             cluster.kill(node_id)
         files = [Path(cluster.directory) / f"{node_id}.backup" for node_id in survivors]
@@ -325,9 +323,7 @@ class LostMajorityTests(DisasterTestCase):
         one = survivors[0]
         self.assertEqual([], await self.missing(cluster, one, known))
         self.assertEqual(unknown, await self.missing(cluster, one, unknown))
-        revision = await self.put(cluster, one, ["after"])
-        self.assertGreater(revision, lost_revision)
-        self.assertEqual(410, (await cluster.request(one, "GET", f"/v1/kv/after?revision={lost_revision}"))[0])
+        await self.put(cluster, one, ["after"])
         after = await self.wait_converged(cluster, survivors)
         self.assertEqual(
             (restored[0]["cluster_id"], survivors), (after["cluster_id"], [each["id"] for each in after["members"]])
@@ -350,7 +346,7 @@ class LostMajorityTests(DisasterTestCase):
         old_member = await cluster.status(back)
         self.assertIsNone(old_member["leader_id"])
         self.assertNotEqual(after["cluster_id"], old_member["cluster_id"])
-        code, _, _ = await cluster.request(back, "PUT", "/v1/kv/never?timeout=1", body=b"x")
+        code, _, _ = await cluster.request(back, "PUT", "/v1/keys/never?timeout=1", body=b"x")
         self.assertIn(code, (421, 503, 504))
         self.assertEqual(["never"], await self.missing(cluster, survivor, ["never"]))
 
@@ -366,16 +362,16 @@ class BackupTests(DisasterTestCase):
 
     async def test_cluster_restored_from_backup_has_all_earlier_writes(self) -> None:
         """
-        A backup taken under load contains every write acknowledged before it. The restored cluster repeats no revision,
-        and refuses the nodes of the old cluster.
+        A backup taken under load contains every write acknowledged before it. The restored cluster refuses the nodes
+        of the old cluster.
         """
         old = await self.start_cluster(3)
         before = [f"before-{n}" for n in range(20)]
         await self.put(old, 1, before[:10])
-        await old.request(1, "DELETE", f"/v1/kv/{before[0]}")
+        await old.request(1, "DELETE", f"/v1/keys/{before[0]}")
         leader = await old.leader()
         follower = next(node_id for node_id in old.nodes if node_id != leader)
-        revision = await self.put(old, leader, before[10:])
+        await self.put(old, leader, before[10:])
         self.later, self.stop_writing = 0, False
         writing = Deferred.fromCoroutine(self.keep_writing(old, leader))
         path = os.path.join(old.nodes[1].directory, "state.backup")
@@ -401,13 +397,13 @@ class BackupTests(DisasterTestCase):
         self.assertEqual(restored[0]["cluster_id"], status["cluster_id"])
         self.assertNotEqual(taken["cluster_id"], status["cluster_id"])
         self.assertEqual([before[0]], await self.missing(new, 2, before))
-        self.assertGreater(status["application_status"]["store"]["revision"], await self.put(old, leader, ["lost"]))
-        self.assertEqual(410, (await new.request(1, "GET", f"/v1/kv/{before[1]}?revision={revision}"))[0])
+        await self.put(old, leader, ["lost"])
+        self.assertEqual(["lost"], await self.missing(new, 1, ["lost"]))
         # The backup contains a prefix of the concurrent writes, without gaps.
-        restored_writes = status["application_status"]["store"]["keys"] - len(before[1:])
+        restored_writes = status["application_status"]["keys"]["count"] - len(before[1:])
         self.assertIn(restored_writes, range(1, self.later + 1))
         self.assertEqual([], await self.missing(new, 3, [f"later-{n}" for n in range(restored_writes)]))
-        self.assertEqual(status["application_status"]["store"]["revision"] + 1, await self.put(new, 1, ["after"]))
+        await self.put(new, 1, ["after"])
         await self.assert_old_cluster_is_refused(old, new)
 
     async def assert_old_cluster_is_refused(self, old: LocalCluster, new: LocalCluster) -> None:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.kits.applications.counter import COUNTER, Add
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import TWISTD, child_environment, free_ports, wait_for
-from zlayer_consensus.contrib import kv
-from zlayer_consensus.contrib.kv import blocking
+from zlayer_consensus import blocking
 from zlayer_consensus.errors import ExitCode
 
 pytestmark = pytest.mark.slow
@@ -46,8 +46,11 @@ def test_twistd_fails_and_names_the_port(tmp_path: Path, options: str, exit_on_f
 
 
 def test_daemon_logs_that_its_data_is_damaged_after_twistd_has_returned(tmp_path: Path) -> None:
-    with served(kv.APPLICATION, tmp_path / "data") as address, blocking.KeyValueClient([address], timeout=60) as client:
-        client.put("a", "b")
+    with (
+        served(COUNTER, tmp_path / "data") as address,
+        blocking.ApplicationClient(COUNTER, [address], timeout=60) as client,
+    ):
+        client.propose(Add())
     segment = min((tmp_path / "data" / "wal").iterdir())
     segment.write_bytes(b"damaged" * 1000)
     (tmp_path / "shop.tac").write_text(TAC.format(free_ports(1)[0], True))

@@ -20,7 +20,6 @@ PROGRAM = """
 import multiprocessing, os, sys
 from concurrent.futures import ProcessPoolExecutor
 import zlayer_consensus as zc
-from zlayer_consensus.contrib import replicated
 
 def main(node):
     global pool
@@ -35,36 +34,29 @@ if __name__ == "__main__":
 """
 
 POOL = """
-import dataclasses, multiprocessing, os, signal, time
+import multiprocessing, os, signal, time
+from twisted.internet.threads import deferToThread
 import zlayer_consensus as zc
-from zlayer_consensus.contrib import replicated
 
-@dataclasses.dataclass
-class Workers(replicated.Replicated):
-    @replicated.command
-    def start(self) -> None:
-        self.work.enqueue()
-
-    @replicated.task
-    @staticmethod
-    def work() -> None:
-        forking, codes = multiprocessing.get_context("fork"), []
-        for number in (signal.SIGTERM, signal.SIGHUP):
-            child = forking.Process(target=time.sleep, args=(20,))
-            child.start()
-            os.kill(child.pid, number)
-            child.join()
-            codes.append(-child.exitcode)
-        if all(codes):
-            with forking.Pool(2) as pool:
-                print(codes, pool.map(abs, [-1, -2]), flush=True)
-        os.kill(os.getpid(), signal.SIGTERM)
+def work():
+    forking, codes = multiprocessing.get_context("fork"), []
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        child = forking.Process(target=time.sleep, args=(20,))
+        child.start()
+        os.kill(child.pid, number)
+        child.join()
+        codes.append(-child.exitcode)
+    if all(codes):
+        with forking.Pool(2) as pool:
+            print(codes, pool.map(abs, [-1, -2]), flush=True)
+    os.kill(os.getpid(), signal.SIGTERM)
 
 async def main(node):
-    await node.propose(Workers.start(), timeout=60)
+    await deferToThread(work)
 
 members = [zc.InitialMember(1, "127.0.0.1:{}", "127.0.0.1:{}")]
-zc.run(1, members, "data", zc.Application(Workers, main=main), log_level=None)
+application = zc.Application(lambda: zc.FunctionStateMachine([], list.append), main=main)
+zc.run(1, members, "data", application, log_level=None)
 """
 
 
@@ -103,7 +95,7 @@ class WorkerProcessTests(SynchronousTestCase):
         RealFileSystem().lock(str(self.directory / "data" / "LOCK")).release()  # the worker has only the ports
 
     @pytest.mark.slow
-    def test_signals_end_the_forked_children_of_a_task_so_that_a_pool_can_close(self) -> None:
+    def test_signals_end_the_forked_children_of_a_thread_so_that_a_pool_can_close(self) -> None:
         (self.directory / "pool.py").write_text(POOL.format(*free_ports(2)))
         command = [sys.executable, "pool.py"]
         done = subprocess.run(

@@ -7,11 +7,12 @@ from unittest import skipIf
 import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.applications import keys
 from tests.kits.network.machines import INIT, MISSING, Machines
 
 CLUSTER = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
-zconsensus init cluster --application kv node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
+zconsensus init cluster --application {keys.NAME} node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
 zconsensus transfer node-2 >/dev/null
 """
 """Node 2 leads. The commands run on the machine of node 1."""
@@ -30,10 +31,10 @@ class LinkTests(SynchronousTestCase):
         printed = self.run_script("""
             nsenter --net=/proc/1/ns/net ip link set lan2 mtu 1400
             ssh 10.0.0.2 ip link set eth0 gso_max_segs 1
-            head -c 3000 /dev/zero >value
+            printf '{"key": "aw==", "value": "%s"}' $(head -c 3000 /dev/zero | base64 -w0) >put
             zconsensus doctor --timeout 3
-            ssh 10.0.0.2 'zconsensus kv put k - --timeout 1 --endpoints 10.0.0.2:8001 <value'
-            zconsensus kv put k - --timeout 60 <value && echo written
+            ssh 10.0.0.2 'zconsensus propose Put "$(<put)" --timeout 1 --endpoints 10.0.0.2:8001'
+            zconsensus propose Put "$(<put)" --timeout 60 && echo written
             ssh 10.0.0.2 cat /var/lib/log
         """)
         self.assertIn("cannot complete a write of 16 KiB", printed)
@@ -47,7 +48,7 @@ class LinkTests(SynchronousTestCase):
             ssh 10.0.0.2 tc qdisc add dev eth0 root tbf rate 2mbit burst 16kb latency 100ms
             head -c 900000 /dev/zero | curl --fail --silent --show-error --upload-file - \\
                 --cacert cluster/node-1/authority.pem --oauth2-bearer $(cat cluster/tokens/operator) \\
-                'https://10.0.0.1:8001/v1/kv/large?timeout=60' && echo written
+                'https://10.0.0.1:8001/v1/keys/large?timeout=60' && echo written
             ssh 10.0.0.2 cat /var/lib/log
             """,
             transport,

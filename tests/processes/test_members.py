@@ -11,18 +11,19 @@ import subprocess
 import pytest
 from click.testing import CliRunner
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.local_cluster import LocalCluster, LocalNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment, free_ports
 from zlayer_consensus.cli import program
-from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.client import ClusterClient
 
 JSON = {"Content-Type": "application/json"}
 
 
 @pytest.mark.slow
 class MemberTests(ProcessesTestCase):
-    application = "kv"
+    application = keys.NAME
 
     async def start_cluster(self) -> LocalCluster:
         """Start three nodes, and write a key."""
@@ -58,8 +59,8 @@ class MemberTests(ProcessesTestCase):
                 file.write(text)
 
     async def write(self, cluster: LocalCluster, key: str) -> None:
-        client = cluster.connect(KeyValueClient)
-        await client.put(key.encode(), b"value")
+        client = cluster.client(keys.KEYS)
+        await client.propose(keys.Put(key.encode(), b"value"))
 
     async def assert_healthy(self, cluster: LocalCluster) -> None:
         """Checks that all nodes are ready, have the old and a new write, and that the addresses are up to date."""
@@ -67,7 +68,7 @@ class MemberTests(ProcessesTestCase):
         await self.write(cluster, "after")
         for node_id in cluster.nodes:
             for key in ("before", "after"):
-                code, _, body = await cluster.request(node_id, "GET", f"/v1/kv/{key}")
+                code, _, body = await cluster.request(node_id, "GET", f"/v1/keys/{key}")
                 self.assertEqual((code, body), (200, b"value"))
         wanted = {node.node_id: (node.peer_address, node.client_address) for node in cluster.nodes.values()}
         known = None
@@ -98,7 +99,7 @@ class MemberTests(ProcessesTestCase):
         cluster = await self.start_cluster()
         leader = await cluster.leader()
         removed = next(node for node in cluster.nodes.values() if node.node_id != leader)
-        await cluster.connect(KeyValueClient).remove_member(removed.node_id)
+        await cluster.connect(ClusterClient).remove_member(removed.node_id)
         self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
         cluster.restart(removed.node_id)
         self.assertEqual(await self.wait_exit(cluster, removed), 8, removed.last_log_line())
@@ -124,7 +125,7 @@ class MemberTests(ProcessesTestCase):
         cluster.kill(other.node_id)
         cluster.restart(other.node_id)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        code, _, response = await cluster.request(other.node_id, "PUT", "/v1/kv/key", body=b"value")
+        code, _, response = await cluster.request(other.node_id, "PUT", "/v1/keys/key", body=b"value")
         self.assertEqual(code, 200, response)
 
     async def test_cluster_recovers_when_members_swap_peer_ports_and_change_client_ports(self) -> None:
@@ -150,7 +151,7 @@ class MemberTests(ProcessesTestCase):
         cluster.kill(down.node_id, signal.SIGTERM)
         added = cluster.add_node()
         await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
-        client = cluster.connect(KeyValueClient)
+        client = cluster.connect(ClusterClient)
         await client.add_member(added.node_id, added.peer_address, role="learner")
         await client.promote_member(added.node_id)
         await client.remove_member(gone.node_id)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -12,25 +12,30 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
 import zlayer_consensus as zc
+from tests.kits.applications.functions import function_application
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.contrib import replicated
 
 CALLS = 8000
 JSON = {"Content-Type": "application/json"}
 
 
-@dataclass
-class Notes(replicated.Replicated):
-    numbers: list[int] = field(default_factory=list)
+@dataclass(frozen=True)
+class Note(zc.Command[int]):
+    number: int
 
-    @replicated.command
-    def note(self, number: int) -> int:
-        self.numbers.append(number)
-        return len(self.numbers)
 
-    @replicated.query
-    def notes(self) -> list[int]:
-        return list(self.numbers)
+@dataclass(frozen=True)
+class Notes(zc.Query[list[int]]):
+    pass
+
+
+def apply(numbers: list[int], note: Note) -> int:
+    numbers.append(note.number)
+    return len(numbers)
+
+
+def query(numbers: list[int], _notes: Notes) -> list[int]:
+    return list(numbers)
 
 
 class Burst(Resource):
@@ -43,7 +48,7 @@ class Burst(Resource):
         self._node = node
 
     def render_POST(self, request: Any) -> int:
-        calls = [self._node.propose(Notes.note(number), timeout=4 * WAIT_TIMEOUT) for number in range(CALLS)]
+        calls = [self._node.propose(Note(number), timeout=4 * WAIT_TIMEOUT) for number in range(CALLS)]
         _ = calls[0].addBoth(lambda result: (request.finish(), result)[1])
         self._results: Deferred[list[Any]] = gatherResults([each.addErrback(str) for each in calls])
         return NOT_DONE_YET
@@ -59,7 +64,8 @@ class Burst(Resource):
         return NOT_DONE_YET
 
 
-application = zc.Application(Notes, resource=Burst)
+TYPES = zc.declare_raft_types(Note, int, client_queries=Notes)
+application = function_application(list[int](), apply, TYPES, query=query, resource=Burst)
 
 
 @pytest.mark.slow
@@ -74,5 +80,5 @@ class OrderTests(ProcessesTestCase):
         cluster.kill(leader)
         _, _, body = await cluster.request(follower, "GET", "/app", timeout=4 * WAIT_TIMEOUT)
         self.assertEqual(json.loads(body), {"was_over": False, "results": list(range(1, CALLS + 1))})
-        _, _, body = await cluster.request(other, "POST", "/v1/calls/notes", body=b"{}", headers=JSON)
+        _, _, body = await cluster.request(other, "POST", "/v1/calls/Notes", body=b"{}", headers=JSON)
         self.assertEqual(json.loads(body)["result"], list(range(CALLS)))

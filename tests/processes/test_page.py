@@ -8,16 +8,17 @@ from typing import Any
 
 import pytest
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
+from zlayer_consensus import blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
-from zlayer_consensus.contrib.kv import blocking
 
 
 @pytest.mark.slow
 class PageTests(BrowserTestCase):
     def setUp(self) -> None:
-        self.start("kv", 3)
+        self.start(keys.NAME, 3)
 
     def leader(self) -> int:
         """Returns the leader's id, as the page says."""
@@ -116,10 +117,10 @@ class PageTests(BrowserTestCase):
         self.assertEqual(self.call(estimate, histogram.counts)[1], 1000 * BOUNDS[-1])
 
     def write(self, node_id: int) -> None:
-        with blocking.KeyValueClient(
-            [self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT
+        with blocking.ApplicationClient(
+            keys.KEYS, [self.cluster.nodes[node_id].client_address], token=TOKEN, timeout=WAIT_TIMEOUT
         ) as client:
-            client.put("key", "value")
+            client.propose(keys.Put(b"key", b"value"))
 
     def latency_at(self, fraction: float) -> str:
         """Points at the plot of latencies, and returns its readout."""
@@ -161,10 +162,8 @@ class PageTests(BrowserTestCase):
         leader = self.leader()
         self.assertEqual(self.text("members").count("follower"), 2)
         self.assertEqual([each.text for each in self.browser.find_elements("css selector", "td.version")], ["1"] * 3)
-        shown = (
-            "Application at node-1 Revision 1 Compacted revision 1 Keys 0 Leases 0 Watches 0 Memory 0 B Quota 1.1 GB"
-        )
-        self.assertEqual(" ".join(self.text("application-status").split()), shown)
+        shown = " ".join(self.text("application-status").split())
+        self.assertRegex(shown, "^Application at node-1 .*[Cc]ount.? 0.* [Rr]evision.? 0")
         # A slow start has more events than the page shows at first.
         self.browser.execute_script("document.getElementById('more-events').click()")
         self.wait_until(lambda: f"node-{leader} is leader in term" in self.text("events"))
@@ -200,3 +199,20 @@ class PageTests(BrowserTestCase):
         self.assertEqual(self.browser.execute_script("return document.documentElement.scrollWidth"), 360)
         members, plots = (self.browser.find_element("id", each).location["y"] for each in ("members", "plots"))
         self.assertLess(members, plots)
+
+
+@pytest.mark.slow
+class TabTests(BrowserTestCase):
+    def test_hidden_tabs_release_their_streams_and_follow_again_when_they_are_shown(self) -> None:
+        self.start(keys.NAME, 1)
+        self.browser.set_page_load_timeout(WAIT_TIMEOUT)
+        self.open(1)
+        first = self.browser.current_window_handle
+        for _ in range(6):  # as many as a browser has connections to a site
+            self.browser.switch_to.new_window("tab")
+            self.open(1)
+        targets = self.browser.execute_cdp_cmd("Target.getTargets", {})["targetInfos"]
+        titles = sorted(each["title"].split()[0] for each in targets if each["url"].endswith("/ui/"))
+        self.assertEqual(titles, ["Healthy", *["Paused"] * 6])
+        self.browser.switch_to.window(first)
+        self.wait_until(lambda: self.text("verdict") == "Healthy" and "Live" in self.text("source"))

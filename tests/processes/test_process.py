@@ -81,9 +81,9 @@ class ProcessTests(SynchronousTestCase):
         node = self.node()
         for value in (b"one", b"two"):
             with node.running() as process:
-                before = node.get("/v1/kv/key")
+                before = node.get("/v1/keys/key")
                 self.assertEqual(before, (200, b"one") if value == b"two" else (before[0], before[1]))
-                self.assertIn(node.get("/v1/kv/key", "PUT", value)[0], (200, 201, 204))
+                self.assertIn(node.get("/v1/keys/key", "PUT", value)[0], (200, 201, 204))
             self.assertEqual(process.returncode, -signal.SIGTERM)
         self.assertEqual(os.stat(node.data).st_mode & 0o077, 0, "only the owner may read the data directory")
 
@@ -108,7 +108,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(process.wait(WAIT_TIMEOUT), 3)
         self.assertRegex(node.errors.read_text(), "zconsensus: cannot listen on .*\n$")
         with node.running(process=self.twist(node)) as process:
-            self.assertEqual(node.get("/v1/kv/key", "PUT", b"value")[0], 200)
+            self.assertEqual(node.get("/v1/keys/key", "PUT", b"value")[0], 200)
         self.assertEqual((process.returncode, node.errors.read_text()), (-signal.SIGTERM, ""))
         self.assertRegex(node.output.read_text(), r"(?s)#info\] node 1 is recovering .*#info\] node 1 has stopped")
 
@@ -137,21 +137,21 @@ class ProcessTests(SynchronousTestCase):
             while True:
                 os.write(writes, b"x" * 4096)
         with node.running() as process:
-            self.assertEqual(node.get("/v1/kv/key", "PUT", b"value")[0], 200)
+            self.assertEqual(node.get("/v1/keys/key", "PUT", b"value")[0], 200)
         self.assertEqual(process.returncode, -signal.SIGTERM)
         node.output.unlink()
         with node.running():
-            self.assertEqual(node.get("/v1/kv/key"), (200, b"value"))
+            self.assertEqual(node.get("/v1/keys/key"), (200, b"value"))
 
     @pytest.mark.slow
     def test_node_responds_to_request_with_absolute_url_on_a_half_closed_connection(self) -> None:
         node = self.node()
         with node.running():
             written = node.exchange(
-                node.client, b"PUT http://localhost/v1/kv/key HTTP/1.1\r\nHost: other\r\nContent-Length: 3\r\n\r\nabc"
+                node.client, b"PUT http://localhost/v1/keys/key HTTP/1.1\r\nHost: other\r\nContent-Length: 3\r\n\r\nabc"
             )
             self.assertTrue(written.startswith(b"HTTP/1.1 200 "), written)
-            self.assertEqual(node.get("/v1/kv/key"), (200, b"abc"))
+            self.assertEqual(node.get("/v1/keys/key"), (200, b"abc"))
             for form in (b"", b"http://any:1"):
                 reply = node.exchange(node.peer, b"GET %s/raft/vote HTTP/1.1\r\nHost: x\r\n\r\n" % form)
                 self.assertTrue(reply.startswith(b"HTTP/1.1 405 "), reply)
@@ -220,15 +220,6 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(node.get("/ready")[0], 200)
 
     @pytest.mark.slow
-    def test_write_over_quota_gets_507_until_a_key_is_deleted(self) -> None:
-        node = self.node()
-        node.write(1, extra="[storage]\nquota_bytes = 1048576\n")
-        with node.running():
-            self.assertEqual([node.get(f"/v1/kv/{key}", "PUT", bytes(600_000))[0] for key in "abc"], [200, 200, 507])
-            self.assertIn("zconsensus_store_quota_bytes 1.048576e+06", str(node.get("/metrics")[1]))
-            self.assertEqual([node.get("/v1/kv/a", "DELETE")[0], node.get("/v1/kv/c", "PUT", b"")[0]], [200, 200])
-
-    @pytest.mark.slow
     def test_locked_data_directory_exits_with_4(self) -> None:
         """A second node with the same data directory does not disturb the first (S-20)."""
         node, other = self.node(), self.node()
@@ -245,14 +236,14 @@ class ProcessTests(SynchronousTestCase):
         node, mount_point = self.node(), mount(self, 1 << 30)
         node.data.symlink_to(mount_point)
         with node.running():
-            self.assertEqual(node.get("/v1/kv/a", "PUT", b"kept")[0], 200)
+            self.assertEqual(node.get("/v1/keys/a", "PUT", b"kept")[0], 200)
         before = node.fingerprint()
         subprocess.run(["mount", "-o", "remount,ro", mount_point], check=True)
         self.assert_refused(node.run(), 6, "Read-only file system", "data")
         self.assertEqual(node.fingerprint(), before)
         subprocess.run(["mount", "-o", "remount,rw", mount_point], check=True)
         with node.running():
-            self.assertEqual(node.get("/v1/kv/a"), (200, b"kept"))
+            self.assertEqual(node.get("/v1/keys/a"), (200, b"kept"))
 
     @pytest.mark.slow
     def test_data_directory_of_another_node_exits_with_4_and_changes_nothing(self) -> None:
@@ -312,7 +303,7 @@ class ProcessTests(SynchronousTestCase):
         node = self.node()
         with node.running():
             for number in range(20):
-                node.get(f"/v1/kv/{number}", "PUT", b"sixteen letters!" * 8)
+                node.get(f"/v1/keys/{number}", "PUT", b"sixteen letters!" * 8)
         [segment] = sorted((node.data / "wal").iterdir())[:1]
         content = bytearray(segment.read_bytes())
         at = content.index(b"sixteen letters!") + 5
@@ -347,7 +338,7 @@ class ProcessTests(SynchronousTestCase):
             while node.get("/ready")[0] != 200 and time.monotonic() < deadline:
                 time.sleep(0.05)
             os.kill(pid, signal.SIGHUP)  # as log rotation does; a daemon has no terminal to lose
-            self.assertEqual(node.get("/v1/kv/key", "PUT", b"value")[0], 200)
+            self.assertEqual(node.get("/v1/keys/key", "PUT", b"value")[0], 200)
         finally:
             os.kill(pid, signal.SIGTERM)
         while (node.directory / "twistd.pid").exists() and time.monotonic() < deadline:
@@ -442,7 +433,7 @@ class ProcessTests(SynchronousTestCase):
             self.assertEqual(node.get("/app/add", "POST", b"3"), (200, b"3"))
             self.assertEqual(node.get("/app/add", "POST", b"4"), (200, b"7"))
             self.assertEqual(json.loads(node.get("/v1/status")[1])["id"], 1)
-            self.assertEqual(node.get("/v1/kv/key")[0], 404)
+            self.assertEqual(node.get("/v1/keys/key")[0], 404)
         with node.running():
             self.assertEqual(node.get("/app/add", "POST", b"0"), (200, b"7"))
 

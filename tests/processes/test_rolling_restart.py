@@ -10,6 +10,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 from twisted.internet.error import ConnectError
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 
@@ -21,7 +22,7 @@ class Writer:
     """A client without a session, which retries at the next node if its last attempt certainly had no effect."""
 
     def __init__(self, cluster: LocalCluster, number: int) -> None:
-        self.path = f"/v1/kv/{number}"
+        self.path = f"/v1/keys/{number}"
         self.written = 0
         self.failures: Counter[str] = Counter()
         self.stopping = False
@@ -51,7 +52,7 @@ class Writer:
 
 @pytest.mark.slow
 class UpgradeTests(ProcessesTestCase):
-    application = "kv"
+    application = keys.NAME
 
     async def test_every_write_succeeds_exactly_once_during_rolling_restart(self) -> None:
         """

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import TWISTD, child_environment
-from zlayer_consensus.contrib.kv import KeyValueClient
 
 TOKEN = "correct-horse-battery-staple"
 WRONG = "wrong-horse-battery-staple"
@@ -21,7 +21,7 @@ WRONG = "wrong-horse-battery-staple"
 
 @pytest.mark.slow
 class SecretTests(ProcessesTestCase):
-    application = "kv"
+    application = keys.NAME
 
     def run_command(self, arguments: list[str], **variables: str) -> tuple[int, str]:
         environment = {**child_environment(), **variables}
@@ -38,16 +38,16 @@ class SecretTests(ProcessesTestCase):
             file.write('[log]\nlevel = "debug"\n')
         cluster.restart(1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.connect(KeyValueClient)
-        await client.put(b"key", b"value")
+        client = cluster.client(keys.KEYS)
+        await client.propose(keys.Put(b"key", b"value"))
 
         outputs = [json.dumps(await cluster.status(1))]
         wrong: dict[str, Any] = {"headers": {"Authorization": f"Bearer {WRONG}"}}
-        for method, path in (("GET", "/v1/status"), ("PUT", "/v1/kv/key"), ("GET", "/x")):
+        for method, path in (("GET", "/v1/status"), ("PUT", "/v1/keys/key"), ("GET", "/x")):
             code, headers, body = await cluster.request(1, method, path, **wrong)
             self.assertEqual(code, 401)
             outputs += [repr(headers), repr(body)]
-        code, _, body = await cluster.request(1, "GET", "/v1/kv?nonsense=1")
+        code, _, body = await cluster.request(1, "GET", "/v1/members?nonsense=1")
         self.assertEqual(code, 400)
         outputs.append(repr(body))
 

@@ -11,6 +11,7 @@ import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.kits.applications import keys
 from tests.kits.network.machines import INIT, MISSING, Machines
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 
@@ -18,7 +19,7 @@ JSON = {"Content-Type": "application/json"}
 
 DROP_CONNECTION = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml ZCONSENSUS_NODE__TRANSPORT=http
-zconsensus init cluster --application kv node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
+zconsensus init cluster --application {keys.NAME} node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 >/dev/null
 
 call() {{
     curl --silent --cacert cluster/node-1/authority.pem --oauth2-bearer $(cat cluster/tokens/operator) \
@@ -32,7 +33,7 @@ ip route add default via 10.0.0.99 table 99
 # On a busy machine, the node may replace the connection or the leader before the call is made.
 for attempt in 1 2 3 4 5; do
     zconsensus transfer node-2 >/dev/null
-    head -c 200000 /dev/zero | call kv/large --upload-file - >/dev/null
+    head -c 200000 /dev/zero | call keys/large --upload-file - >/dev/null
     port=$(ss -tinOH dst 10.0.0.2:7001 | sed -nE 's/.* 10.0.0.1:([0-9]+) .*bytes_acked:[0-9]{{6}}.*/\1/p' | head -1)
     ip rule add ipproto tcp sport $port table 99
     call sessions --json '{{}}' --write-out ' after %{{time_total}} s\n' >response

@@ -9,15 +9,16 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.kits.applications import keys
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.contrib.kv import KeyValueClient
+from zlayer_consensus.client import ClusterClient
 
 VALUE = bytes(500_000)
 
 
 class TransportTests(ProcessesTestCase):
-    application = "kv"
+    application = keys.NAME
 
     @pytest.mark.slow
     async def test_members_with_different_transports_replicate_and_report_their_traffic_in_metrics(self) -> None:
@@ -29,15 +30,15 @@ class TransportTests(ProcessesTestCase):
             path.write_text(path.read_text("utf-8").replace("[node]", f'[node]\ntransport = "{transport}"'), "utf-8")
             cluster.restart(node_id)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
-        client = cluster.connect(KeyValueClient)
+        client = cluster.connect(ClusterClient)
 
         for leader, transport in transports.items():
             while await cluster.leader(WAIT_TIMEOUT) != leader:
                 await client.transfer_leadership(leader)
             follower = leader % 3 + 1
             before = await self.traffic(cluster, leader, follower)
-            self.assertEqual((await cluster.request(follower, "PUT", f"/v1/kv/{leader}", body=VALUE))[0], 200)
-            code, _, value = await cluster.request(follower, "GET", f"/v1/kv/{leader}")
+            self.assertEqual((await cluster.request(follower, "PUT", f"/v1/keys/{leader}", body=VALUE))[0], 200)
+            code, _, value = await cluster.request(follower, "GET", f"/v1/keys/{leader}")
             self.assertEqual((code, value), (200, VALUE))
             # The value was forwarded, and came back as an entry: both nodes have sent it, and received it.
             deadline = time.monotonic() + WAIT_TIMEOUT

@@ -3,7 +3,7 @@
 It uses only public names. Clients may call :class:`Put`, :class:`Delete`, :class:`Get` and :class:`Scan`. The routes:
 
 - ``PUT /v1/keys/KEY`` sets a key to the body, and ``DELETE`` removes it. Both respond with ``{"version": N}``, and take
-  the option ``timeout`` and the headers of a session.
+  the options ``timeout`` and ``forward=no``, and the headers of a session.
 - ``GET /v1/keys/KEY`` responds with the value, and with its version in ``X-ZLayer-Version``. With the option
   ``consistency=stale``, the node reads its own state.
 - ``GET /v1/keys`` responds with a page of ``entries`` from the key ``start`` on, and with the ``next`` key, if any.
@@ -125,11 +125,13 @@ class _Routes:
     async def _propose(self, request: HttpRequest, command: Put | Delete) -> HttpResponse:
         session = int(request.header("X-ZLayer-Session") or 0)
         sequence = int(request.header("X-ZLayer-Sequence") or 0)
-        timeout = float(_options(request).get(b"timeout", self._timeout))
+        options = _options(request)
+        timeout = float(options.get(b"timeout", self._timeout))
+        forward = False if options.get(b"forward") == b"no" else None
         if session:
-            timeout = await self._node.serving.check_session(session, request.principal.name, timeout)
+            timeout = await self._node.serving.check_session(session, request.principal.name, timeout, forward=forward)
         applied = await self._node.propose_with_index(
-            command, session=session, sequence=sequence, timeout=timeout, retry=False
+            command, session=session, sequence=sequence, timeout=timeout, forward=forward, retry=False
         )
         return HttpResponse.of_json({"version": applied.result})
 

@@ -23,6 +23,7 @@ from twisted.web.http_headers import Headers
 from tests.kits.applications import keys
 from tests.kits.applications.counter import COUNTER
 from tests.kits.system import TWISTD, ClusterFailed, child_environment, free_ports, last_log_line
+from zlayer_consensus import Application
 from zlayer_consensus.client import ApplicationClient, ClusterClient
 from zlayer_consensus.tls import CertificateAuthority
 
@@ -183,10 +184,10 @@ class LocalCluster:
                 codes[node_id] = process.wait()
         return codes
 
-    def client(self) -> ApplicationClient:
-        """Return a client of the counter of ``tests.kits.applications.counter``."""
+    def client(self, application: Application[Any, Any, Any] = COUNTER) -> ApplicationClient:
+        """Return a client of an application, by default of ``tests.kits.applications.counter``."""
         return self.connect(
-            lambda reactor, addresses, **options: ApplicationClient(reactor, COUNTER, addresses, **options)
+            lambda reactor, addresses, **options: ApplicationClient(reactor, application, addresses, **options)
         )
 
     def connect(self, kind: Callable[..., _Client]) -> _Client:

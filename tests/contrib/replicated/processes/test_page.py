@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from tests.contrib.kits.applications.depot import HOSTILE, Archive, Depot, Parcel
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
 from zlayer_consensus import CallFailed, blocking
 
@@ -105,20 +104,6 @@ class DataTests(BrowserTestCase):
         failure, warning = self.text("remarks").splitlines()
         self.assertRegex(failure, "^node-3 has the release .*; the traceback is in the log of node-3$")
         self.assertRegex(warning, "^node-1 has seen take fail .* The same holds for node-2, node-3. .* log of node-3$")
-
-    def test_hidden_tabs_release_their_streams_and_follow_again_when_they_are_shown(self) -> None:
-        self.start("kv", 1)
-        self.browser.set_page_load_timeout(WAIT_TIMEOUT)
-        self.open(1)
-        first = self.browser.current_window_handle
-        for _ in range(6):  # as many as a browser has connections to a site
-            self.browser.switch_to.new_window("tab")
-            self.open(1)
-        targets = self.browser.execute_cdp_cmd("Target.getTargets", {})["targetInfos"]
-        titles = sorted(each["title"].split()[0] for each in targets if each["url"].endswith("/ui/"))
-        self.assertEqual(titles, ["Healthy", *["Paused"] * 6])
-        self.browser.switch_to.window(first)
-        self.wait_until(lambda: self.text("verdict") == "Healthy" and "Live" in self.text("source"))
 
     def test_page_shows_tables_whatever_their_names(self) -> None:
         self.start("tests.contrib.kits.applications.depot:Archive", 1)
