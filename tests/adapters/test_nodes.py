@@ -263,7 +263,7 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
     for item in "abc":
         node.propose(item)
     refused: Any = next(changes)
-    assert refused.error.reason == "refused"
+    assert (refused.error.reason, refused.error.message) == ("Refused", "refused")
     node.propose("d")  # there is space again, but it must not overtake the report of the gap
     first: Any = next(changes)
     assert (first.command, next(changes)) == ("a", zc.SnapshotRestored(first.index + 3))
