@@ -254,6 +254,12 @@ class AppendOrderTests(TestCase):
         old = cluster.send_request(1, 2, append(2, (0, 1), stream=9, seq=5))
         self.assertEqual((old.stream, old.seq, old.success, old.term), (9, 5, False, 3))
 
+    def test_held_append_gets_a_reply_when_the_node_stops(self) -> None:
+        cluster = CoreCluster(3, logs={1: [1]})
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (1, 3), 1, seq=1)))
+        (reply,) = cluster[1].input("stop").replies
+        self.assertFalse(reply.message.success)
+
 
 class WriteCompletionTests(TestCase):
     """The core learns through inputs that its writes are complete (J-13, J-23, J-24)."""

@@ -147,3 +147,25 @@ class StandingAsideTests(TestCase):
         self.cluster[2].input("stand_aside", False)
         self.cluster.advance(3 * UNTIL_CONSIDERED_DOWN)
         self.assertEqual(self.cluster.leader().id, 2)
+
+    def test_follower_that_stands_aside_keeps_its_leader(self) -> None:
+        cluster, _ = elected_cluster(3)
+        cluster[2].input("stand_aside", True)
+        self.assertEqual(cluster[2].core.leader_id, 1)
+
+    def test_leader_that_is_told_not_to_stand_aside_keeps_leading(self) -> None:
+        _, leader = elected_cluster(3)
+        leader.input("stand_aside", False)
+        self.assertEqual(leader.stepped_down, [])
+
+    def test_leader_resigns_even_if_no_voter_can_take_over(self) -> None:
+        _, leader = elected_cluster(1, 2)
+        leader.input("stand_aside", True)
+        self.assertEqual([each.reason for each in leader.stepped_down], ["stands_aside"])
+
+    def test_leader_that_resigns_first_sends_its_commit_index(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        leader.write(b"a")
+        leader.input("stand_aside", True)
+        cluster.settle()
+        self.assertEqual(cluster[2].commands, [b"a"])

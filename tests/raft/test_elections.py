@@ -171,6 +171,17 @@ class ElectionTests(TestCase):
         cluster[1].input("response", 2, first, VoteReply(term=1, campaign=first.campaign, pre_vote=False, granted=True))
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.CANDIDATE, 2))
 
+    def test_only_lost_vote_requests_are_sent_again_and_each_once(self) -> None:
+        cluster = CoreCluster(5)
+        cluster[1].input("campaign")
+        request = cluster.sent(VoteRequest)[0].message
+        for voter in (2, 3):
+            cluster.wire.clear()
+            cluster[1].input("send_failed", voter, request)
+            cluster.sleep(cluster.config.heartbeat_interval)
+            cluster[1].input("tick")
+            self.assertEqual([each.target for each in cluster.sent(VoteRequest)], [voter])
+
 
 class PreVoteTests(TestCase):
     def test_pre_vote_changes_no_state(self) -> None:

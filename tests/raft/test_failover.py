@@ -8,8 +8,8 @@ from unittest import TestCase
 import pytest
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import elected_cluster
-from zlayer_consensus.raft import AppendRequest, Role, VoteReply, VoteRequest
+from tests.kits.raft.core_scripts import elected_cluster, vote
+from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, LogId, Role, VoteReply, VoteRequest
 
 SOON = 0.5
 """Seconds; the shortest election timeout is three times as long."""
@@ -133,3 +133,90 @@ class FailoverTests(TestCase):
     def test_fast_failover_is_disabled_without_pre_vote(self) -> None:
         cluster, _ = elected_cluster(enable_prevote=False)
         self.assertIsNone(cluster[2].core.leader_contact)
+
+    def test_only_a_follower_with_a_leader_can_report_it_down(self) -> None:
+        cluster, _ = elected_cluster(3, 4)
+        cluster[3].restart()
+        self.assertEqual([node.id for node in cluster.nodes.values() if node.core.leader_contact], [2])
+
+    def test_voters_start_their_pre_votes_one_after_the_other(self) -> None:
+        cluster, _ = elected_cluster(5)
+        report_leader_down(cluster, 2, 3, 4, 5)
+        starts = [cluster.now, *[cluster[node_id].core.next_wake or 0.0 for node_id in (2, 3, 4, 5)]]
+        self.assertEqual(starts, sorted(set(starts)))
+
+    def test_refused_pre_vote_is_repeated_only_a_few_times(self) -> None:
+        """The leader is alive, so both of the others refuse."""
+        cluster, _ = elected_cluster()
+        cluster.loses = lambda each: isinstance(each.message, HeartbeatRequest) and each.target == 2
+        before = cluster.delivered[VoteRequest]
+        report_leader_down(cluster, 2)
+        cluster.advance(cluster.config.election_timeout_min)
+        self.assertLessEqual(cluster.delivered[VoteRequest] - before, 2 * 6)
+
+
+class RivalTests(TestCase):
+    """Node 3 has found the leader down, and another voter asks it for a pre-vote."""
+
+    def setUp(self) -> None:
+        self.cluster, leader = elected_cluster(5)
+        self.node = self.cluster[3]
+        self.same = leader.core.last
+        self.newer = self.same._replace(index=self.same.index + 1)
+        self.older = self.same._replace(index=self.same.index - 1)
+        leader.crash()
+        report_leader_down(self.cluster, 3)
+
+    def grants(self, sender: int, last: LogId) -> bool:
+        reply = self.cluster.send_request(3, sender, vote(self.node.core.term + 1, last, pre=True))
+        return bool(reply.granted)
+
+    def start_pre_vote(self) -> None:
+        self.cluster.sleep(0.1)
+        self.node.input("tick")
+        self.assertIs(self.node.role, Role.PRE_CANDIDATE)
+
+    def test_of_two_pre_candidates_with_equal_logs_the_one_with_the_higher_id_gives_up(self) -> None:
+        self.start_pre_vote()
+        self.assertEqual((self.grants(4, self.same), self.node.role), (False, Role.PRE_CANDIDATE))
+        self.assertEqual((self.grants(2, self.same), self.node.role), (True, Role.FOLLOWER))
+
+    def test_pre_candidate_gives_up_for_a_rival_with_a_newer_log(self) -> None:
+        self.start_pre_vote()
+        self.assertEqual((self.grants(4, self.newer), self.node.role), (True, Role.FOLLOWER))
+
+    def test_voter_that_has_not_started_its_pre_vote_grants_that_of_a_higher_id(self) -> None:
+        self.assertTrue(self.grants(4, self.same))
+
+    def test_usual_rules_apply_again_after_an_election_timeout(self) -> None:
+        self.start_pre_vote()
+        self.cluster.sleep(self.cluster.config.election_timeout_min)
+        self.assertTrue(self.grants(4, self.same))
+
+    def test_request_with_an_older_log_starts_the_pre_vote_at_once_but_does_not_restart_it(self) -> None:
+        self.assertFalse(self.grants(2, self.older))
+        self.assertNotEqual(self.node.input("tick").send, ())
+        self.assertFalse(self.grants(2, self.older))
+        self.assertEqual(self.node.input("tick").send, ())
+
+    def test_request_with_an_older_log_does_not_end_an_election(self) -> None:
+        self.start_pre_vote()
+        report_leader_down(self.cluster, 4, 5)
+        self.cluster.deliver(*self.cluster.sent(VoteRequest, 3))
+        self.cluster.deliver(*self.cluster.sent(VoteReply, target=3))
+        self.assertFalse(self.grants(2, self.older))
+        self.node.input("tick")
+        self.assertIs(self.node.role, Role.CANDIDATE)
+
+    def test_election_that_can_still_be_won_goes_on_after_a_refusal(self) -> None:
+        self.start_pre_vote()
+        report_leader_down(self.cluster, 2, 4, 5)
+        self.cluster.deliver(*self.cluster.sent(VoteRequest, 3))
+        self.cluster.deliver(*self.cluster.sent(VoteReply, target=3))
+        self.cluster.sync()
+        request = self.cluster.sent(VoteRequest, 3, 5)[0].message
+        self.node.input("response", 5, request, VoteReply(request.term, request.campaign, False, granted=False))
+
+        self.cluster.sleep(SOON)
+        self.node.input("tick")
+        self.assertIs(self.node.role, Role.CANDIDATE)

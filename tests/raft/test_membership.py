@@ -6,6 +6,7 @@ from random import Random
 from unittest import TestCase
 
 import pytest
+from msgspec.structs import replace
 
 from tests.kits.raft.core_cluster import CoreCluster, Node, member
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, add_learners, elected_cluster, voters
@@ -14,7 +15,6 @@ from zlayer_consensus.raft import (
     AddLearner,
     AppendRequest,
     ChangeAddress,
-    HeartbeatReply,
     HeartbeatRequest,
     LogId,
     Member,
@@ -217,6 +217,44 @@ class RefusedChangeTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
 
+    def test_learner_whose_last_append_got_no_reply_is_not_promoted(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        cluster[2].crash()
+        leader.write(b"a")
+        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
+
+    def test_learner_that_replies_only_to_heartbeats_is_not_promoted(self) -> None:
+        cluster, leader = elected_cluster(1, 2)
+        cluster.loses = lambda each: isinstance(each.message, AppendRequest)
+        leader.write(b"a")
+        cluster.time_out(AppendRequest, 1, 2)
+        cluster.advance(0.5)
+        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
+
+    def test_learner_that_has_lost_entries_is_not_promoted_even_after_it_has_caught_up(self) -> None:
+        """It counts for no quorum of this leader."""
+        cluster, leader = elected_cluster(3, 4)
+        leader.input("heartbeat")
+        (beat,) = cluster.sent(HeartbeatRequest, 1, 4)
+        cluster.deliver(beat)
+        leader.input("response", 4, beat.message, replace(cluster.reply_to(beat), last_index=0))
+        cluster.advance(0.5)
+        self.assertEqual(leader.core.progress()[4].lag, 0)
+        self.assertEqual(self.refused(leader, voters(1, 2, 3, 4)), "not_caught_up")
+
+    def test_voter_whose_last_append_got_no_reply_does_not_count_as_reachable(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster[2].crash()
+        leader.write(b"a")
+        self.assertEqual(self.refused(leader, voters(1, 2)), "quorum_at_risk")
+
+    def test_refusal_of_the_id_of_a_former_member_names_a_free_id(self) -> None:
+        cluster, leader = elected_cluster(1, 2, 3)
+        leader.change("remove", RemoveLearner(2))
+        cluster.settle()
+        leader.change("add", AddLearner(member(2)))
+        self.assertIn("4 is free", str(leader.refused["add"]))
+
 
 class RemovedLeaderTests(TestCase):
     def test_refusal_does_not_name_a_leader_that_was_removed(self) -> None:
@@ -228,6 +266,20 @@ class RemovedLeaderTests(TestCase):
 
         cluster[2].propose(b"late")
         error = cluster[2].refused["propose"]
+        assert isinstance(error, NotLeader)
+        self.assertIsNone(error.leader_id)
+
+    def test_leader_that_is_losing_its_vote_refuses_proposals_and_does_not_name_itself(self) -> None:
+        """Its successor needs the whole log (H-42)."""
+        cluster, leader = elected_cluster(3)
+        leader.change("demote", voters(2, 3, retain=True))
+        while leader.core.membership.joint:
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
+        self.assertIs(leader.role, Role.LEADER)
+
+        self.assertIsNone(leader.propose(b"late"))
+        error = leader.refused["propose"]
         assert isinstance(error, NotLeader)
         self.assertIsNone(error.leader_id)
 
@@ -471,23 +523,6 @@ class RemovalTests(TestCase):
         self.assertTrue(cluster[4].removed)
 
 
-class HoldingBackTests(TestCase):
-    def test_member_that_has_not_replied_for_an_election_timeout_holds_back_the_levels(self) -> None:
-        """Its heartbeats need not have failed yet, if the leader itself was not running."""
-        cluster, leader = elected_cluster(3)
-        for node in cluster.nodes.values():
-            node.core._s.levels = node.core.levels._replace(application=2)
-            node.core.states_agree(0)
-        cluster.advance(0.5)
-        self.assertEqual(leader.core.holding_back, ())
-
-        cluster.sleep(cluster.config.election_timeout_max + 1)
-        leader.input("heartbeat")
-        cluster.deliver(*cluster.sent(HeartbeatRequest, target=2))
-        cluster.deliver(*cluster.sent(HeartbeatReply, source=2))
-        self.assertEqual(leader.core.holding_back, (3,))
-
-
 class LargeEntryTests(TestCase):
     """Large entries do not keep a learner that keeps pace from being promoted."""
 
@@ -515,6 +550,13 @@ class LargeEntryTests(TestCase):
         leader.propose(*[bytes(1 << 20)] * 3)
         leader.sync()
         self.assert_promoted(cluster, leader)
+
+    def test_learner_may_lack_small_committed_entries_before_large_ones_that_are_not_committed(self) -> None:
+        _, leader = elected_cluster(1, 2)
+        leader.propose(b"a", b"b", b"c")
+        leader.sync()
+        leader.propose(*[bytes(1 << 20)] * 10)
+        self.assertTrue(leader.core.is_caught_up(2))
 
 
 class AutomaticPromotionTests(TestCase):
@@ -562,3 +604,41 @@ class AutomaticPromotionTests(TestCase):
         self.cluster.loses = lambda each: isinstance(each.message, TimeoutNowRequest)
         self.leader.input("transfer", "transfer", 2)
         self.assert_promotion_waits(self.leader)
+
+
+class DepartureTests(TestCase):
+    """The leader goes on sending to the learner 4 after its removal, but only until that knows of it."""
+
+    def setUp(self) -> None:
+        self.cluster, self.leader = elected_cluster(3, 4)
+
+    def remove(self, seconds: float) -> None:
+        self.leader.change("remove", RemoveLearner(4))
+        self.cluster.advance(seconds)
+
+    def test_peer_and_its_address_are_kept_until_its_removal_is_committed(self) -> None:
+        self.cluster.loses = lambda each: isinstance(each.message, AppendRequest)
+        self.remove(UNTIL_CONSIDERED_DOWN)
+        self.assertIn(4, self.leader.core.progress())
+        self.assertEqual(self.leader.core.member(4), member(4))
+        self.assertIsNone(self.leader.core.member(77))
+        self.assertIsNone(self.cluster[2].core.member(77))
+
+    def test_peer_is_dropped_once_it_was_notified(self) -> None:
+        self.remove(0.3)
+        self.assertTrue(self.cluster[4].removed)
+        self.assertNotIn(4, self.leader.core.progress())
+        self.assertIsNone(self.leader.core.member(4))
+
+    def test_peer_that_is_slow_still_learns_of_its_removal(self) -> None:
+        self.cluster[4].hold_disk = True
+        self.remove(1.0)
+        self.cluster[4].hold_disk = False
+        self.cluster.advance(0.3)
+        self.assertTrue(self.cluster[4].removed)
+
+    def test_peer_that_replies_but_never_stores_its_removal_is_dropped_after_an_election_timeout(self) -> None:
+        """Otherwise it would go on getting the requests of the leader, with the token of the members."""
+        self.cluster[4].hold_disk = True
+        self.remove(self.cluster.config.election_timeout_min + 0.5)
+        self.assertNotIn(4, self.leader.core.progress())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Envelope, Node
@@ -79,6 +80,44 @@ class NoProgressTests(TestCase):
         leader.write(b"x")
         cluster.advance(LIMIT - 0.1)
         self.assertEqual(leader.stepped_down, [])
+
+    def leads_despite(self, reports: Callable[[int, int], tuple[int, int] | None]) -> bool:
+        """Return whether a stuck leader stays, if node 2 reports something each second about what has arrived.
+
+        :param reports: returns that, from the match index and the second.
+        """
+        cluster, leader = elected_cluster(3)
+        cluster.loses = is_append_of_node_1
+        match_index = leader.core.last.index
+        for second in range(2 * int(LIMIT)):
+            leader.core.progressed(2, reports(match_index, second), cluster.now)
+            leader.propose(b"large")
+            cluster.advance(1.0)
+        return leader.stepped_down == []
+
+    def test_follower_that_waits_for_its_disk_counts_as_progress(self) -> None:
+        self.assertTrue(self.leads_despite(lambda match_index, second: None))
+
+    def test_same_bytes_of_the_same_append_do_not_count_as_progress(self) -> None:
+        self.assertFalse(self.leads_despite(lambda match_index, second: (match_index, 100)))
+
+    def test_bytes_of_an_append_count_as_progress_only_if_the_earlier_appends_have_arrived(self) -> None:
+        """These appends never time out here, as when the driver sees some of their bytes arrive."""
+        for appends_before, stays in ((0, True), (1, False)):
+            with self.subTest(appends_before=appends_before):
+                cluster, leader = elected_cluster(3)
+                after = leader.core.last.index + appends_before
+                leader.propose(b"first")
+                leader.propose(b"second")
+                cluster.wire.clear()
+                for size in range(1, int(LIMIT) + 3):
+                    leader.core.progressed(2, (after, size), cluster.now)
+                    cluster.advance(1.0)
+                self.assertEqual(leader.stepped_down == [], stays)
+
+    def test_bytes_at_another_position_count_as_progress_even_if_they_are_fewer(self) -> None:
+        """That is the position of a snapshot, which is beyond the match index."""
+        self.assertTrue(self.leads_despite(lambda match_index, second: (match_index + 1 + second, 100 - second)))
 
 
 class SecondFaultTests(TestCase):

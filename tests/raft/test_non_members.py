@@ -6,7 +6,7 @@ from itertools import product
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Node, member
-from zlayer_consensus.errors import InvalidMessage, InvariantBroken
+from zlayer_consensus.errors import InvalidMessage, InvariantBroken, NotLeader
 from zlayer_consensus.raft import (
     MAX_TERM,
     AddLearner,
@@ -247,3 +247,29 @@ class NonMemberLeaderTests(TestCase):
         )
         cluster.send_request(3, 2, HeartbeatRequest(term=2, commit=0, round=1))
         self.assertEqual((cluster[3].core.last, cluster[3].core.elapsed_ms), (last, before))
+
+    def test_non_member_that_leads_a_later_term_replaces_entries_that_are_not_committed(self) -> None:
+        """It was added by a configuration that this member has missed."""
+        cluster = CoreCluster(3, logs={1: [1, 1]})
+        refused = cluster.send_request(1, 77, AppendRequest(2, 0, 0, LogId(2, 3), (), 0))
+        self.assertFalse(refused.success)
+
+        entry = Entry.make(2, 2, EntryKind.COMMAND, b"new")
+        cluster.send_request(1, 77, AppendRequest(2, 1, 0, LogId(0, 1), (entry,), 0))
+        self.assertEqual(cluster[1].log, [(2, b"new")])
+
+    def test_refusal_names_a_leader_that_is_not_a_known_member_by_its_id(self) -> None:
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 77, HeartbeatRequest(term=1, commit=0, round=1))
+        cluster[1].propose(b"a")
+        error = cluster[1].refused["propose"]
+        assert isinstance(error, NotLeader)
+        self.assertEqual(error.leader_id, 77)
+
+    def test_entries_of_earlier_terms_survive_the_false_claim_of_a_non_member(self) -> None:
+        """They may be committed, although this member does not know that yet."""
+        cluster = CoreCluster(3, logs={1: [1, 1]})
+        before = cluster[1].log
+        for sender in (77, 2):
+            cluster.send_request(1, sender, HeartbeatRequest(term=2, commit=0, round=1))
+        self.assertEqual((cluster[1].core.leader_id, cluster[1].log), (2, before))

@@ -205,6 +205,14 @@ class LeaderReadTests(TestCase):
         cluster.deliver(*cluster.sent(HeartbeatReply, 2, 1))
         self.assertEqual(set(leader.reads), {"first", "second"})
 
+    def test_pending_read_and_membership_change_both_fail_when_the_leader_steps_down(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
+        leader.input("read", "read")
+        leader.change("change", voters(1, 2))
+        cluster.advance(4.0)
+        self.assertEqual(set(leader.refused), {"read", "change"})
+
 
 class FollowerReadTests(TestCase):
     """A follower asks its leader for the read index, and gives the same guarantees (H-75)."""
@@ -394,6 +402,21 @@ class FollowerReadTests(TestCase):
         request = ReadIndexRequest(leader.core.term, CONTEXT, leader.core.last.index)
         self.assertIsNone(cluster.send_request(1, 2, request))
 
+    def test_deposed_leader_gives_no_read_index_to_a_follower_of_a_later_term(self) -> None:
+        """That follower may have voted for a leader that has accepted writes since."""
+        cluster, leader = elected_cluster(3)
+        request = ReadIndexRequest(leader.core.term + 1, CONTEXT, leader.core.last.index)
+        self.assertEqual(cluster.send_request(1, 2, request).index, 0)
+
+    def test_read_fails_if_the_leader_has_stepped_down_in_the_same_term(self) -> None:
+        """Its reply has the index 0, at which the follower could serve any stale state."""
+        cluster, leader = elected_cluster(3)
+        leader.restart()
+        cluster[2].input("read", "read")
+        cluster.settle()
+        self.assertEqual(cluster[2].reads, {})
+        self.assertIsInstance(cluster[2].refused["read"], NotLeader)
+
 
 class LazyReadTests(TestCase):
     """A lazy read is linearizable too, but it waits for the regular heartbeats instead of causing extra ones."""
@@ -436,3 +459,8 @@ class LazyReadTests(TestCase):
         leader.input("read", "r", lazy=True)
         cluster.advance(4.0)
         self.assertEqual((leader.reads, set(leader.refused)), ({}, {"r"}))
+
+    def test_follower_without_a_leader_refuses_a_lazy_read_at_once(self) -> None:
+        cluster = CoreCluster(3)
+        cluster[2].input("read", "read", lazy=True)
+        self.assertIsInstance(cluster[2].refused["read"], NotLeader)

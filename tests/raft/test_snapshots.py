@@ -127,6 +127,15 @@ class SnapshotSendingTests(TestCase):
         with self.assertRaisesRegex(InvariantBroken, "installed a snapshot"):
             leader.input("snapshot_sent", cluster.transfers[0].request, LogId(1, 999))  # beyond the log
 
+    def test_peer_that_lacks_only_the_last_entry_of_the_snapshot_gets_it(self) -> None:
+        cluster, leader = elected_cluster(3, max_in_snapshot_log_to_keep=0)
+        cluster[3].crash()
+        leader.write(b"a")
+        leader.snapshot()
+        cluster[3].start()
+        cluster.advance(0.5)
+        self.assertEqual(cluster[3].commands, [b"a"])
+
 
 class PurgeTests(TestCase):
     def test_entries_after_a_snapshot_in_transfer_are_not_purged(self) -> None:
@@ -221,6 +230,25 @@ class PurgeTests(TestCase):
         point = SnapshotPoint(leader.core.last, leader.core.membership)
         with self.assertRaisesRegex(InvariantBroken, "durable"):
             leader.input("snapshot_taken", point)
+
+    def test_purge_is_passed_on_to_the_store(self) -> None:
+        _, leader = with_lagging_follower()
+        self.assertEqual(leader.disk.written.entries, [])
+
+    def test_snapshot_of_entries_that_are_not_committed_stops_the_node(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
+        leader.write(b"durable")
+        point = SnapshotPoint(leader.core.last, leader.core.membership, 0, 0)
+        self.assertRaises(InvariantBroken, leader.input, "snapshot_taken", point)
+
+    def test_older_snapshot_does_not_replace_a_newer_one(self) -> None:
+        _, leader = elected_cluster(1)
+        older = leader.snapshot()
+        leader.write(b"a")
+        newer = leader.snapshot()
+        leader.input("snapshot_taken", older)
+        self.assertEqual(leader.core.snapshot, newer)
 
 
 class CatchingUpTests(TestCase):
@@ -474,6 +502,13 @@ class SnapshotInstallTests(TestCase):
         leader.restart()
         self.assertEqual(leader.core.commit_index, leader.disk.data[-1].index)
 
+    def test_snapshot_that_contradicts_the_last_committed_entry_stops_the_node(self) -> None:
+        cluster, leader = elected_cluster(3)
+        term = leader.core.term + 1
+        last = LogId(term, cluster[3].core.commit_index)
+        _, effects = cluster[3].core.snapshot_offered(2, term, last, cluster.now)
+        self.assertIsInstance(effects.fatal, InvariantBroken)
+
 
 class SnapshotConfigurationTests(TestCase):
     def test_snapshot_has_the_configuration_at_its_index(self) -> None:
@@ -541,3 +576,41 @@ class SnapshotConfigurationTests(TestCase):
         cluster[3].disk.publish(point, cluster[3].machine, installed=True)
         cluster[3].input("install", point)
         self.assertTrue(cluster[3].removed)
+
+
+class TransferInProgressTests(TestCase):
+    """The leader is sending its snapshot to node 3, and has later entries."""
+
+    def setUp(self) -> None:
+        self.cluster, self.leader = with_lagging_follower()
+        self.cluster.hold_transfers = True
+        self.cluster.time_out(AppendRequest, 1, 3)
+        self.cluster.advance(1.0)
+        (self.transfer,) = self.cluster.transfers
+        self.last = self.transfer.point.last
+        self.leader.write(b"later")
+
+    def test_requested_purge_keeps_the_entries_after_the_snapshot_however_long_the_transfer_takes(self) -> None:
+        self.cluster.isolate(3)
+        self.cluster.advance(PAST_ELECTION_TIMEOUT + 0.5)
+        self.leader.input("purge", self.leader.snapshot().last.index)
+        self.assertEqual(self.leader.core.purged, self.last)
+
+    def test_entries_follow_as_soon_as_the_snapshot_has_arrived(self) -> None:
+        self.cluster.transfer(self.transfer)
+        (append,) = self.cluster.sent(AppendRequest, 1, 3)
+        self.assertEqual(append.message.prev, self.last)
+
+    def test_log_is_not_kept_for_a_transfer_that_has_failed(self) -> None:
+        self.leader.input("snapshot_sent", self.transfer.request, None)
+        newest = self.leader.snapshot()
+        self.assertEqual(self.leader.core.purged, newest.last)
+
+    def test_failed_transfer_is_not_repeated_until_the_peer_replies(self) -> None:
+        self.leader.input("snapshot_sent", self.cluster.transfers.pop().request, None)
+        self.leader.write(b"more")
+        self.assertEqual(self.cluster.transfers, [])
+
+    def test_leader_stops_if_the_peer_installed_a_snapshot_of_another_term(self) -> None:
+        other = self.last._replace(term=self.last.term + 1)
+        self.assertRaises(InvariantBroken, self.leader.input, "snapshot_sent", self.transfer.request, other)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster, Node
-from tests.kits.raft.core_scripts import cluster_with_commands, numbers
+from tests.kits.raft.core_scripts import cluster_with_commands, elected_cluster, numbers
 from zlayer_consensus.errors import OutOfSpace
-from zlayer_consensus.raft import AppendReply, AppendRequest, NewEntry, Role
+from zlayer_consensus.raft import CANNOT_LEAD, AppendReply, AppendRequest, NewEntry, Role, TimeoutNowRequest
 
 
 def fill_disks(cluster: CoreCluster, *node_ids: int) -> None:
@@ -122,6 +122,28 @@ class FullFollowerTests(TestCase):
         cluster.advance(10)
         self.assertIn(Role.LEADER, (cluster[2].role, cluster[3].role))
 
+    def test_full_follower_acknowledges_a_repeated_append_whether_its_entries_are_committed_or_purged(self) -> None:
+        cluster, leader = elected_cluster(3, max_in_snapshot_log_to_keep=0)
+        leader.propose(b"a")
+        append = cluster.sent(AppendRequest, 1, 3)[0].message
+        self.assertTrue(cluster.send_request(3, 1, append).success)
+        fill_disks(cluster, 3)
+        self.assertTrue(cluster.send_request(3, 1, append).success)
+
+        cluster[3].input("space", False)
+        leader.write(b"b", seconds=0.5)
+        cluster[3].snapshot()
+        fill_disks(cluster, 3)
+        self.assertTrue(cluster.send_request(3, 1, append).success)
+
+    def test_each_of_two_full_followers_is_sent_a_snapshot(self) -> None:
+        cluster = cluster_with_commands(5)
+        fill_disks(cluster, 4, 5)
+        cluster.advance(0.5)
+        cluster[1].write(b"a")
+        cluster[1].snapshot()
+        self.assertEqual({transfer.request.peer for transfer in cluster.transfers}, {4, 5})
+
 
 class FullLeaderTests(TestCase):
     """The disk of the leader is full, or the disks of a majority are (S-10)."""
@@ -230,3 +252,37 @@ class FullLeaderTests(TestCase):
         cluster[1].input("space", False)
         cluster[1].write(b"x", seconds=0.5)
         self.assertEqual(b"x", cluster[1].commands[-1])
+
+    def test_full_leader_does_not_hand_over_to_a_voter_that_cannot_lead(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.core.rank_voters({1: 1, 2: CANNOT_LEAD, 3: CANNOT_LEAD})
+        fill_disks(cluster, 1)
+        self.assertIsNone(leader.core.transferring)
+
+    def test_full_leader_accepts_commands_that_free_space_after_a_handover_has_failed(self) -> None:
+        """It refuses all proposals during a handover, so it must not start the next one at once."""
+        cluster, leader = elected_cluster(3)
+        cluster.loses = lambda each: isinstance(each.message, TimeoutNowRequest)
+        fill_disks(cluster, 1)
+        cluster.advance(cluster.config.election_timeout_max + 1.0)
+        propose_freeing(leader, b"delete")
+        cluster.settle()
+        self.assertEqual(leader.commands, [b"delete"])
+
+        cluster.loses = lambda _: False
+        cluster.advance(2 * cluster.config.election_timeout_max)
+        self.assertIsNot(cluster.leader(), leader)
+
+    def test_full_leader_does_not_replace_a_transfer_that_is_under_way(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("transfer", "transfer", 3)
+        fill_disks(cluster, 1)
+        cluster.advance(0.5)
+        self.assertEqual(leader.done, {"transfer": 3})
+
+    def test_transfer_without_a_target_chooses_a_full_voter_only_if_all_are_full(self) -> None:
+        for full, targets in (((2,), {3}), ((3,), {2}), ((2, 3), {2, 3})):
+            with self.subTest(full=full):
+                leader = with_full_disks(*full)[1]
+                leader.input("transfer", "transfer", None)
+                self.assertIn(leader.core.transferring, targets)

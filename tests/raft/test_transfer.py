@@ -8,6 +8,7 @@ from tests.kits.raft.core_cluster import CoreCluster
 from tests.kits.raft.core_scripts import UNTIL_CONSIDERED_DOWN, elected_cluster, numbers, voters
 from zlayer_consensus.errors import NotLeader, TransferFailed, TransferInProgress
 from zlayer_consensus.raft import (
+    CANNOT_LEAD,
     AppendRequest,
     HeartbeatRequest,
     RemoveLearner,
@@ -213,3 +214,26 @@ class TransferTests(TestCase):
         now.change("drop", RemoveLearner(3))
         cluster.advance(1.0)
         self.assertIn("drop", now.done)
+
+    def test_transfer_to_a_voter_of_a_lower_rank_is_refused_with_the_reason(self) -> None:
+        _, leader = elected_cluster(3)
+        leader.core.rank_voters({1: 2, 2: 1, 3: CANNOT_LEAD})
+        for target, reason in ((2, "older release"), (3, "cannot lead")):
+            leader.input("transfer", target, target)
+            self.assertIn(reason, str(leader.refused[target]))
+        self.assertIsNone(leader.core.transferring)
+
+    def test_transfer_without_a_target_chooses_the_voter_of_the_highest_rank(self) -> None:
+        _, leader = elected_cluster(4)
+        leader.core.rank_voters({1: 1, 2: 1, 3: 2})
+        leader.input("transfer", "transfer", None)
+        self.assertEqual(leader.core.transferring, 3)
+
+    def test_timeout_now_is_sent_again_only_if_that_of_this_transfer_was_lost(self) -> None:
+        cluster, leader = elected_cluster(3)
+        term = leader.core.term
+        leader.input("transfer", "transfer", 3)
+        leader.input("send_failed", 2, TimeoutNowRequest(term))
+        leader.input("send_failed", 3, TimeoutNowRequest(term - 1))
+        leader.input("tick")
+        self.assertEqual(len(cluster.sent(TimeoutNowRequest)), 1)

@@ -418,3 +418,62 @@ class DataLossTests(TestCase):
         cluster.wire.append(held)
         cluster.settle()
         self.assertEqual((leader.alarms, leader.core.progress()[3].alarmed), ([], False))
+
+
+class LostAppendTests(TestCase):
+    """The leader's appends to node 3 get no reply."""
+
+    def lose_appends(self, cluster: CoreCluster) -> list[AppendRequest]:
+        """Let the appends in flight to node 3 time out, and return them."""
+        lost = cluster.sent(AppendRequest, 1, 3)
+        cluster.drop(*lost)
+        cluster.time_out(AppendRequest, 1, 3)
+        return [envelope.message for envelope in lost]
+
+    def exchange_heartbeats(self, cluster: CoreCluster) -> None:
+        cluster[1].input("heartbeat")
+        cluster.deliver(*cluster.sent(HeartbeatRequest, 1, 3))
+        cluster.deliver(*cluster.sent(HeartbeatReply, 3, 1))
+
+    def test_lost_bytes_no_longer_count_as_in_flight(self) -> None:
+        cluster, leader = elected_cluster(3, max_inflight_bytes=1 << 20)
+        leader.propose(bytes(1 << 20))
+        self.lose_appends(cluster)
+        cluster.advance(0.5)
+        leader.write(b"next")
+        self.assertEqual(cluster[3].core.last, leader.core.last)
+
+    def test_next_append_starts_a_later_stream_right_after_the_match_index(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.propose(b"a")
+        leader.propose(b"b")
+        first, _ = self.lose_appends(cluster)
+        self.exchange_heartbeats(cluster)
+        (probe,) = self.lose_appends(cluster)
+        self.assertEqual((probe.prev, probe.seq), (first.prev, 0))
+        self.assertGreater(probe.stream, first.stream)
+
+    def test_lost_probe_is_repeated_at_its_position_once_the_peer_replies(self) -> None:
+        """A new leader knows no match index. If it went back to that, it would send its whole log."""
+        cluster = CoreCluster(3, logs={1: [1, 1], 2: [1, 1], 3: [1, 1]})
+        leader = cluster.elect(1, settle=False)
+        (lost,) = self.lose_appends(cluster)
+        leader.propose(b"a")
+        self.assertEqual(cluster.sent(AppendRequest, 1, 3), [])
+
+        self.exchange_heartbeats(cluster)
+        (probe,) = self.lose_appends(cluster)
+        self.assertEqual(probe.prev, lost.prev)
+
+    def test_appends_become_smaller_after_a_loss_and_grow_again(self) -> None:
+        """The link may be too slow for a large append to arrive before its timeout."""
+        cluster, leader = elected_cluster(3)
+        leader.propose(*[bytes(100)] * 40)
+        self.lose_appends(cluster)
+        self.exchange_heartbeats(cluster)
+        (probe,) = cluster.sent(AppendRequest, 1, 3)
+        self.assertTrue(1 < len(probe.message.entries) <= 20)
+
+        cluster.settle()
+        leader.propose(*[bytes(100)] * 40)
+        self.assertEqual([len(each.entries) for each in self.lose_appends(cluster)], [40])

@@ -75,6 +75,8 @@ class Node:
         self.machine: list[Entry] = []
         self.epoch = 0
         self.random: Callable[[], float] | None = None
+        self.options: dict[str, Any] = {}
+        """Further arguments for the core at its next start, such as ``levels``."""
         self.up = False
         self.commit = 0
         self.waiting: dict[int, Envelope | None] = {}
@@ -104,6 +106,7 @@ class Node:
             start=self.disk.start(),
             random=self.random or self.cluster.fractions(self.id),
             now=self.cluster.now,
+            **self.options,
         )
         self.up = True
         self.commit = self.core.commit_index
