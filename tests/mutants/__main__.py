@@ -8,11 +8,11 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
-from ._patch import PATCHES, BadPatch, Mutant, load_all
+from ._patch import FOLDERS, BadPatch, Mutant, load_all
 from ._runner import Result, RunFailed, kill_all, run
 
 _NOT_CAUGHT, _USAGE = 1, 2
-_KNOWN_SEEDS = PATCHES.with_name("seeds.json")
+_KNOWN_SEEDS = "seeds.json"
 """For each mutant, the seed that has found it last. After a change of the code, that seed still has the same faults."""
 
 
@@ -39,11 +39,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         for mutant in chosen:
             print(f"{mutant.name:<26} {', '.join(mutant.hazards):<18} {mutant.breaks}")
         return 0
-    known: dict[str, int] = json.loads(_KNOWN_SEEDS.read_text())
+    known = _load_seeds()
     results, failures = _run_all(chosen, known, options)
     if options.save:
         known |= {each.mutant.name: each.seed for each in results if each.caught}
-        _KNOWN_SEEDS.write_text(json.dumps({name: known[name] for name in mutants if known.get(name)}, indent=1) + "\n")
+        _save_seeds(known)
     missed = [result.mutant.name for result in results if not result.caught]
     print(f"{len(results) - len(missed)} of {len(chosen)} mutants were caught")
     if missed:
@@ -51,6 +51,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if failures:
         return _USAGE
     return _NOT_CAUGHT if missed else 0
+
+
+def _load_seeds() -> dict[str, int]:
+    known: dict[str, int] = {}
+    for folder in FOLDERS:
+        known |= json.loads((folder / _KNOWN_SEEDS).read_text())
+    return known
+
+
+def _save_seeds(known: dict[str, int]) -> None:
+    for folder in FOLDERS:
+        own = {name: known[name] for name in load_all([folder]) if known.get(name)}
+        (folder / _KNOWN_SEEDS).write_text(json.dumps(own, indent=1) + "\n")
 
 
 def _run_all(mutants: list[Mutant], known: dict[str, int], options: argparse.Namespace) -> tuple[list[Result], int]:

@@ -12,12 +12,16 @@ needs no new patch, and changing it makes the patch fail with a clear error.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-__all__ = ["PATCHES", "BadPatch", "Hunk", "Mutant", "load", "load_all"]
+from tests import ROOT
 
-PATCHES = Path(__file__).resolve().parent / "patches"
+__all__ = ["FOLDERS", "BadPatch", "Hunk", "Mutant", "load", "load_all"]
+
+FOLDERS = sorted(path.parent for path in (ROOT / "tests").glob("**/mutants/patches"))
+"""The toolkit's folder of mutants, and that of the bundled applications. Each has ``patches`` and ``seeds.json``."""
 _HEADER = re.compile(r"# (name|hazards|breaks|scenario|test): (.+)")
 _ID = re.compile(r"[JHS]-[0-9]{2,3}")
 _HUNK = re.compile(r"@@ -[0-9]+(,[0-9]+)? \+[0-9]+(,[0-9]+)? @@.*")
@@ -137,7 +141,15 @@ def _hunk(target: str, body: list[str]) -> Hunk:
     return Hunk(target, old, new)
 
 
-def load_all(directory: Path = PATCHES) -> dict[str, Mutant]:
-    """Read every patch of a directory, by name."""
-    mutants = [load(path) for path in sorted(directory.glob("*.patch"))]
-    return {mutant.name: mutant for mutant in mutants}
+def load_all(folders: Sequence[Path] = FOLDERS) -> dict[str, Mutant]:
+    """Read every patch of some folders, by name.
+
+    :raises BadPatch: if one is not valid, or two have the same name.
+    """
+    mutants: dict[str, Mutant] = {}
+    for folder in folders:
+        for path in folder.glob("patches/*.patch"):
+            if path.stem in mutants:
+                raise BadPatch(f"{path.name}: another folder has a patch with this name")
+            mutants[path.stem] = load(path)
+    return dict(sorted(mutants.items()))

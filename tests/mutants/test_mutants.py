@@ -1,4 +1,4 @@
-"""The patches in ``tests/mutants/patches`` must still apply to the code. ``make mutants`` simulates them."""
+"""The patches of the mutants must still apply to the code. ``make mutants`` simulates them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from pkgutil import resolve_name
 
+import pytest
+from twisted.python.reflect import namedAny
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import ROOT
@@ -33,3 +36,15 @@ class MutantTests(SynchronousTestCase):
         options = ["--select=F821", "--target-version=py311", "--output-format=concise"]
         done = subprocess.run([*ruff, *options, copies], capture_output=True, text=True, check=False)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
+    @pytest.mark.slow
+    def test_every_scenario_and_test_that_a_mutant_names_exists(self) -> None:
+        for mutant in load_all().values():
+            if mutant.scenario:
+                self.assertIsNotNone(resolve_name(mutant.scenario))
+            if mutant.test:
+                self.assertTrue(callable(namedAny(mutant.test)), mutant.name)
+
+    def test_mutants_of_the_toolkit_need_no_bundled_application(self) -> None:
+        for mutant in load_all([Path(__file__).parent]).values():
+            self.assertNotIn("contrib", " ".join([mutant.scenario, mutant.test, *mutant.paths]), mutant.name)

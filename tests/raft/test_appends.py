@@ -42,6 +42,13 @@ class LogMatchingTests(TestCase):
         # Index 1 has the configuration, so the three old commands and the two new ones end at index 6.
         self.assertEqual((reply.success, reply.match, terms(cluster, 1)), (True, 6, [1, 1, 2, 3, 3]))
 
+    def test_append_from_the_previous_term_is_refused_and_overwrites_nothing(self) -> None:
+        """Otherwise a deposed leader could replace entries that its successor has committed (§5.1)."""
+        cluster = CoreCluster(3)
+        self.assertTrue(cluster.send_request(1, 2, append(3, (0, 1), 3)).success)
+        reply = cluster.send_request(1, 3, append(2, (0, 1), 2, stream=1))
+        self.assertEqual((reply.success, reply.term, terms(cluster, 1)), (False, 3, [3]))
+
     def test_duplicate_or_older_append_does_not_truncate_the_log(self) -> None:
         """Only a conflict may shorten the log (H-22)."""
         cluster = CoreCluster(3)

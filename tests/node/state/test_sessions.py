@@ -300,6 +300,12 @@ class OrderedSessionTests(SessionTableTestCase):
         self.table.acknowledge(7, 5)
         self.assertEqual([self.command(7, n) for n in (5, 6)], [SessionSequenceStale, b"reply to 6"])
 
+    def test_command_whose_reply_was_dropped_stays_refused_after_a_snapshot(self) -> None:
+        self.command(7, 1)
+        self.table.acknowledge(7, 1)
+        list(self.table.snapshot())
+        self.assertIs(self.command(7, 1), SessionSequenceStale)
+
     def test_late_acknowledgement_does_not_make_an_applied_command_look_new(self) -> None:
         self.command(7, 1)
         self.command(7, 2)
