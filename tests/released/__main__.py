@@ -2,246 +2,28 @@
 
 from __future__ import annotations
 
-import json
-import sys
-import tarfile
-from collections.abc import Iterator, Sequence
 from pathlib import Path
-from shutil import copytree
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from twisted.internet.defer import CancelledError, DeferredList, gatherResults
-from twisted.internet.task import deferLater, react
+from twisted.internet.task import react
 
-from tests.kits.network.relay import Relay
-from tests.kits.system import free_ports
-from zlayer_consensus import Application, CallFailed, ConsensusConfig, InitialMember, node_service
-from zlayer_consensus._util.version import VERSION
-from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.contrib.kv import KeyValueClient
-from zlayer_consensus.contrib.kv._commands import encode
-from zlayer_consensus.network._codec import decode_reply, decode_request
-from zlayer_consensus.network._endpoints import ENDPOINTS, request_limits
-from zlayer_consensus.network._stream import _frames as frames
+from tests.kits.recordings.recorder import new_release, write_case, write_members, write_requests
+from tests.kits.recordings.requests import ADMINISTRATION
+from zlayer_consensus.network._endpoints import ENDPOINTS
 
-from ._cases import CASES, RELEASES, Add, Case, LaterShelves, Shelves, as_text, fields_of, unpack
-from ._requests import HEAD_END, http_messages, record_requests
+from ._cases import PLAIN, RELEASES
 
-_CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
-
-
-def _frames(data: bytes, limits: frames.Limits, kind: int) -> dict[int, tuple[str, bytes, bytes]]:
-    """Return the RPC, the header and the body of the frames of one kind, by the number of the call."""
-    reader = frames.FrameReader(limits, lambda *_: True)
-    reader.feed(data.partition(HEAD_END)[2])
-    return {
-        number: (frames.RPCS[rpc], frames.frame_header(found, rpc, status, number, len(body)), body)
-        for found, rpc, status, number, body in iter(reader.next, None)
-        if found == kind
-    }
-
-
-def _exchanges(sent: bytes, received: bytes) -> Iterator[tuple[str, str, Sequence[bytes], Sequence[bytes]]]:
-    """Yield the transport, the RPC, the request and the reply of each successful call over a connection."""
-    if sent.startswith(b"GET"):
-        if not received.startswith(b"HTTP/1.1 101"):  # the body of a refusal does not consist of frames
-            return
-        replies = _frames(received, frames.reply_limits(), frames.REPLY)
-        requests = _frames(sent, frames.request_frame_limits(request_limits()), frames.REQUEST)
-        for number in sorted(requests.keys() & replies.keys()):
-            yield "stream", requests[number][0], requests[number][1:], replies[number][1:]
-        return
-    for request, reply in zip(http_messages(sent), http_messages(received), strict=False):
-        if reply[0].startswith(b"HTTP/1.1 200"):
-            yield "http", request[0].split()[1].decode().rpartition("/")[2], request, reply
-
-
-def _members_recording(relays: Sequence[Relay]) -> dict[str, Any]:
-    """Return the first and the largest call of each RPC and transport, and node 3's request to node 1 for a stream."""
-    found: dict[tuple[str, str], list[dict[str, Any]]] = {}
-    for sent, received in (each for relay in relays for each in relay.recorded):
-        for transport, rpc, request, reply in _exchanges(bytes(sent), bytes(received)):
-            call: dict[str, Any] = {"rpc": rpc, "transport": transport}
-            for name, (head, body), decode in (("request", request, decode_request), ("reply", reply, decode_reply)):
-                fields = fields_of(decode(rpc, body).message)
-                call[name] = {"head": as_text(head), "body": as_text(body), "fields": fields}
-            call["envelope"] = fields_of(decode_request(rpc, request[1]).envelope)
-            found.setdefault((rpc, transport), []).append(call)
-    if missing := ENDPOINTS.keys() - {rpc for rpc, _ in found}:
-        sys.exit(f"the members did not call {sorted(missing)}")
-    calls = []
-    for _, (first, *others) in sorted(found.items()):
-        largest = max(first, *others, first, key=lambda call: len(call["request"]["body"] + call["reply"]["body"]))
-        calls += [first] if largest is first else [first, largest]
-    upgrade = next(sent for sent, _ in relays[0].recorded if sent.startswith(b"GET") and b"-From: 3:" in sent)
-    return {"upgrade": as_text(bytes(upgrade).partition(HEAD_END)[0] + HEAD_END), "calls": calls}
-
-
-def _take_batches(relay: Relay) -> list[dict[str, str]]:
-    """Return a client's batches since the last call, with their responses. No request may be in progress."""
-    batches = []
-    for sent, received in relay.recorded:
-        requests, responses = http_messages(bytes(sent)), http_messages(bytes(received))
-        for (head, body), (_, response) in zip(requests, responses, strict=True):
-            if head.startswith(b"POST /v1/calls"):
-                batches.append({"head": as_text(head), "body": as_text(body), "response": as_text(response)})
-        sent.clear()
-        received.clear()
-    return batches
-
-
-def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.uid = member.gid = 0
-    member.uname = member.gname = ""
-    return member
-
-
-def _pack(directory: Path, case: Path) -> None:
-    case.mkdir()
-    with tarfile.open(case / "data.tar.xz", "w:xz") as archive:
-        archive.add(directory, "data", filter=_without_owner)
-
-
-async def _write_deploy(reactor: Any, out: Path, work: Path) -> Relay:
-    """Deploy a later release at the only voter, so that a learner forwards a query. Return the relay to the voter."""
-    ports = free_ports(2)
-    relay = Relay(reactor, f"127.0.0.1:{ports[0]}", record=True)
-    addresses = {1: relay.address, 2: f"127.0.0.1:{ports[1]}"}
-
-    def start(node_id: int, release: type[Shelves]) -> Any:
-        service = node_service(
-            node_id,
-            [InitialMember(node_id, addresses[node_id])],
-            work / f"node-{node_id}",
-            Application(release),
-            reactor=reactor,
-            config=_CONFIG,
-            join=() if node_id == 1 else [relay.address],
-            listen={"peer": f"tcp:{ports[node_id - 1]}:interface=127.0.0.1"},
-        )
-        service.startService()
-        return service
-
-    voter, learner = start(1, Shelves), start(2, Shelves)
-    await voter.node.wait.ready(timeout=60)
-    await voter.node.add_learner(2, addresses[2])
-    await voter.node.propose(Shelves.add("nut", 2))
-    await voter.stopService()
-    voter = start(1, LaterShelves)
-    await voter.node.wait.ready(timeout=60)
-    await voter.node.propose(LaterShelves.order(Add("nut", 3)))
-    await voter.node.snapshot()
-    await voter.node.propose(LaterShelves.order(Add("nut", 5)))
-    await learner.node.query(Shelves.counts())
-    await deferLater(reactor, 2)
-    _pack(work / "node-1", out / "deploy")
-
-    # Once the leader knows that a command is slow, it reports the outcomes of more urgent ones early.
-    await learner.node.propose(Shelves.rest())
-    await gatherResults([learner.node.propose(Shelves.add("nut"), timeout=1.5), learner.node.propose(Shelves.rest())])
-    abandoned = learner.node.query(Shelves.ponder())
-    await deferLater(reactor, 0.5, abandoned.addErrback(lambda failure: failure.trap(CancelledError)).cancel)
-    await deferLater(reactor, 2)
-    await gatherResults([voter.stopService(), learner.stopService()])
-    await relay.close()
-    return relay
-
-
-async def _write(reactor: Any, name: str, case: Case, out: Path, work: Path) -> list[Relay]:
-    """Take a cluster through every RPC that its application needs, and return the relays to its members.
-
-    Node 1 is its only voter in the end, so that its data runs alone.
-    """
-    ports = free_ports(6)
-    relays = [Relay(reactor, f"127.0.0.1:{port}", record=True) for port in ports[:3]]
-    members = [InitialMember(at + 1, relays[at].address, f"127.0.0.1:{ports[3 + at]}") for at in range(3)]
-    services = [
-        node_service(
-            at + 1,
-            members[:2] if at < 2 else members[2:],
-            work / f"node-{at + 1}",
-            case.application,
-            reactor=reactor,
-            config=_CONFIG,
-            join=() if at < 2 else [relays[0].address],
-            listen={"peer": f"tcp:{ports[at]}:interface=127.0.0.1"},
-        )
-        for at in range(3)
-    ]
-    for service in services:
-        service.startService()
-    for service in services[:2]:
-        await service.node.wait.ready(timeout=60)
-    front = Relay(reactor, members[0].client_address, record=True)
-    admin = KeyValueClient(reactor, [members[0].client_address], discover=False, timeout=60)
-    second = admin.at(members[1].client_address)
-    client: Any = KeyValueClient(reactor, [front.address], discover=False, timeout=60)
-    if name != "kv":
-        client = ApplicationClient(reactor, case.application, [front.address], discover=False, timeout=60)
-    send = client.execute if name == "kv" else client.propose
-
-    def propose(command: object) -> Any:
-        return send(command).addErrback(lambda failure: failure.trap(CallFailed))
-
-    async def propose_all(commands: Sequence[Any]) -> None:
-        """Let the client send the first command, and node 1 the others at once, so that they can share an entry."""
-        await propose(commands[0])
-        calls = [services[0].node.propose(encode(each) if name == "kv" else each) for each in commands[1:]]
-        await gatherResults([call.addErrback(lambda failure: failure.trap(CallFailed)) for call in calls])
-
-    def read() -> Any:
-        return client.range() if name == "kv" else client.query(case.query)
-
-    await admin.transfer_leadership(2)  # so that node 1 forwards
-    await propose_all(case.in_snapshot)
-    await read()
-    await second.snapshot()
-    await admin.add_member(3, relays[2].address, role="learner", wait=False)
-    await admin.cluster()
-    relays[0].disconnect()  # node 1 probes its leader
-    await deferLater(reactor, 2)
-    await second.transfer_leadership(1)
-    await admin.remove_member(2)
-    await admin.snapshot()
-    await propose_all(case.in_log)
-    await deferLater(reactor, 2)  # the log records a digest, which a node checks at its start
-
-    # While the node runs, because it takes another snapshot when it stops.
-    _pack(work / "node-1", out / name)
-    with (out / name / "state.backup").open("wb") as file:
-        await admin.backup(file.write)
-    _take_batches(front)
-    await DeferredList([propose(command) for command in case.batch], consumeErrors=True)
-    batches = _take_batches(front)
-    await read()
-    batches += _take_batches(front)
-
-    await gatherResults([admin.close(), client.close(), *(service.stopService() for service in services)])
-    await gatherResults([relay.close() for relay in (front, *relays)])
-    (out / name / "calls.json").write_text(json.dumps(batches, indent=1) + "\n")
-    return relays
+_NOT_FOR_STATE_MACHINES = {"abandon", "outcomes", "query"}
+"""The RPCs that members only call for a processor that runs commands at the leader."""
 
 
 async def main(reactor: Any) -> None:
     """Write the data, unless this version has some."""
-    if ".dev" in VERSION:
-        sys.exit(f"{VERSION} is not a release; set the version first")
-    target = RELEASES / VERSION
-    if target.exists():
-        sys.exit(f"{target} exists; the data of a release is never written again")
-    relays = {}
-    with TemporaryDirectory() as out:
-        for name, case in CASES.items():
-            with TemporaryDirectory() as work:
-                relays[name] = await _write(reactor, name, case, Path(out), Path(work))
-        with TemporaryDirectory() as work:
-            requests = await record_requests(reactor, unpack(Path(out, "kv"), Path(work)))
-        Path(out, "kv", "requests.json").write_text(json.dumps(requests, indent=1) + "\n")
-        with TemporaryDirectory() as work:
-            members = _members_recording([*relays["kv"], await _write_deploy(reactor, Path(out), Path(work))])
-        Path(out, "members.json").write_text(json.dumps(members, indent=1) + "\n")
-        copytree(out, target).chmod(0o755)
+    with new_release(RELEASES) as out, TemporaryDirectory() as work:
+        relays = await write_case(reactor, "plain", PLAIN, out, Path(work))
+        await write_requests(reactor, "plain", PLAIN, ADMINISTRATION, out)
+        write_members(relays, ENDPOINTS.keys() - _NOT_FOR_STATE_MACHINES, out)
 
 
 if __name__ == "__main__":

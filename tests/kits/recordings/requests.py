@@ -1,4 +1,4 @@
-"""Records what a client of the store sends besides commands, and the responses, including errors."""
+"""Records what a client sends besides commands, and the responses, including errors."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from twisted.internet.task import deferLater
 from tests.kits.network.relay import Relay
 from tests.kits.system import free_ports
 from zlayer_consensus import ConsensusError, InitialMember, node_service
-from zlayer_consensus.contrib import kv
 
-from ._cases import as_text
+from .cases import Case, as_text
 
 HEAD_END = b"\r\n\r\n"
 _NOWHERE = "127.0.0.1:1"
@@ -37,19 +36,11 @@ def http_messages(data: bytes) -> Iterator[tuple[bytes, bytes]]:
         yield head + HEAD_END, body
 
 
-async def _watch(client: kv.KeyValueClient, start_revision: int) -> None:
-    async with client.watch("", prefix=True, start_revision=start_revision, prev_kv=True) as watch:
-        await watch.read()
+Requests = dict[str, Callable[[Any], Awaitable[object]]]
+"""Calls of a client, by name."""
 
-
-_CALLS: dict[str, Callable[[kv.KeyValueClient], Awaitable[object]]] = {
+ADMINISTRATION: Requests = {
     "members": lambda client: client.members(),
-    "get": lambda client: client.get("a", stale=True),
-    "get a compacted revision": lambda client: client.get("a", revision=1),
-    "keep a lease alive": lambda client: client.execute(kv.KeepAlive(7)),
-    "leases": lambda client: client.leases(),
-    "watch": lambda client: _watch(client, 4),
-    "watch a compacted revision": lambda client: _watch(client, 1),
     "check writes": lambda client: client.check_writes(),
     "snapshot": lambda client: client.snapshot(),
     "backup": lambda client: client.backup(lambda _chunk: None, stale=True),
@@ -63,21 +54,21 @@ _CALLS: dict[str, Callable[[kv.KeyValueClient], Awaitable[object]]] = {
     "move": lambda client: client.move_member(3, _NOWHERE, force=True),
     "remove": lambda client: client.remove_member(3, force=True),
 }
-"""For the recorded data of the store, in which node 1 is the only voter, and node 3 is a learner."""
+"""For the recorded data, in which node 1 is the only voter, and node 3 is a learner."""
 
 
-async def record_requests(reactor: Any, directory: Path) -> list[dict[str, Any]]:
-    """Run a node on the recorded data of the store; return the last request of each call, and its response."""
+async def record_requests(reactor: Any, case: Case, calls: Requests, directory: Path) -> list[dict[str, Any]]:
+    """Run a node on the recorded data of a case; return the last request of each call, and its response."""
     member = InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))
-    service = node_service(1, [member], directory, kv.APPLICATION, reactor=reactor)
+    service = node_service(1, [member], directory, case.application, reactor=reactor)
     service.startService()
-    client = kv.KeyValueClient(reactor, [member.client_address], discover=False, timeout=60)
-    await client.get("a")  # waits for the node
+    client = case.connect(reactor, member.client_address)
+    await case.read(client)  # waits for the node
     await client.close()
     relay, found = Relay(reactor, member.client_address, record=True), []
-    for name, call in _CALLS.items():
+    for name, call in calls.items():
         relay.recorded.clear()
-        client = kv.KeyValueClient(reactor, [relay.address], discover=False, timeout=60)
+        client = case.connect(reactor, relay.address)
         with suppress(ConsensusError):
             await call(client)
         await client.close()

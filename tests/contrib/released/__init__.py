@@ -1,0 +1,1 @@
+"""Files and messages that released versions wrote for the store and for classes. Never change them."""
