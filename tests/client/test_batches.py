@@ -8,10 +8,8 @@ from typing import Any
 import pytest
 from twisted.internet.defer import CancelledError, Deferred, gatherResults
 
-from tests.contrib.kits.kv.store_clients import StoreTestCase
-from zlayer_consensus._encoding.calls import Call, decode_calls
-from zlayer_consensus.client._caller import Caller
-from zlayer_consensus.contrib import kv
+from tests.kits.applications.keys import Delete
+from tests.kits.web.three_nodes import KeysTestCase, record_requests
 from zlayer_consensus.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -21,21 +19,11 @@ from zlayer_consensus.errors import (
 )
 
 
-class BatchTests(StoreTestCase):
-    over_http = True
-
+class BatchTests(KeysTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.result(self.client.put(b"first", b""))
-        self.requests: list[list[Call]] = []
-        call = Caller.call
-
-        def record(caller: Caller, url: str, request: Any, *arguments: Any) -> Any:
-            if request.target == "/v1/calls":
-                self.requests.append(decode_calls(request.body))
-            return call(caller, url, request, *arguments)
-
-        self.patch(Caller, "call", record)
+        self.requests = record_requests(self)
 
     def sizes(self) -> list[int]:
         return [len(each) for each in self.requests]
@@ -45,8 +33,8 @@ class BatchTests(StoreTestCase):
         held: list[Deferred[None]] = []
         propose = self.home.serving.propose_encoded
 
-        def holding(data: bytes, **options: Any) -> Deferred[Any]:
-            if not is_held(kv.decode(data)):
+        def holding(data: Any, **options: Any) -> Deferred[Any]:
+            if not is_held(self.decode(data)):
                 return propose(data, **options)
             held.append(Deferred())
             return held[-1].addCallback(lambda _: propose(data, **options))
@@ -56,12 +44,17 @@ class BatchTests(StoreTestCase):
 
     @pytest.mark.slow
     def test_first_call_is_sent_at_once_and_later_calls_are_batched(self) -> None:
+        def refuse_to_delete(command: object) -> None:
+            if isinstance(command, Delete):
+                raise DomainError("kept")
+
+        self.patch(self, "check_command", refuse_to_delete)
         calls: list[Deferred[Any]] = [self.client.get(b"first")]
         self.assertEqual(self.sizes(), [1])
-        calls += [self.client.put(b"a", b""), self.client.get(b"none", stale=True), self.client.get(b"a", revision=99)]
-        self.assertEqual(self.error(DomainError, calls.pop()).reason, "future_revision")
+        calls += [self.client.put(b"a", b""), self.client.get(b"none", stale=True), self.client.delete(b"first")]
+        self.assertEqual(self.error(DomainError, calls.pop()).reason, "kept")
         found, put, missing = self.result(gatherResults(calls))
-        self.assertEqual((found.key, put.version, missing, self.sizes()), (b"first", 1, None, [1, 3]))
+        self.assertEqual((found.key, put, missing, self.sizes()), (b"first", 1, None, [1, 3]))
 
     @pytest.mark.slow
     def test_hundred_reads_by_twenty_concurrent_callers_need_at_most_eleven_requests(self) -> None:
@@ -81,7 +74,7 @@ class BatchTests(StoreTestCase):
         self.result(self.client.get(b"fast"), 0.2)
         for each in held:
             each.callback(None)
-        self.assertEqual([each.version for each in self.result(gatherResults(slow))], [1, 2])
+        self.assertEqual(self.result(gatherResults(slow)), [1, 2])
 
     @pytest.mark.slow
     def test_timeout_and_cancellation_end_only_their_own_call(self) -> None:
@@ -97,7 +90,7 @@ class BatchTests(StoreTestCase):
         for proposal in held:
             proposal.callback(None)
         self.result(gatherResults([first, long_timeout]), 0.2)
-        self.assertEqual((self.sizes()[:2], self.keys(b"unsent")), ([1, 3], []))
+        self.assertEqual((self.sizes()[:2], self.result(self.other.get(b"unsent"))), ([1, 3], None))
 
     @pytest.mark.slow
     def test_call_that_times_out_in_the_queue_is_never_sent(self) -> None:
@@ -106,34 +99,28 @@ class BatchTests(StoreTestCase):
         self.clock.advance(0.003)
         self.failureResultOf(late, DeadlineExceeded)
         self.result(first)
-        self.assertEqual(self.keys(b"late"), [])
+        self.assertIsNone(self.result(self.other.get(b"late")))
 
     @pytest.mark.slow
-    def test_large_calls_and_keepalives_are_not_batched(self) -> None:
-        lease = self.result(self.client.lease(2).grant())
+    def test_large_calls_are_not_batched(self) -> None:
         self.frozen = {self.home.node_id}
-        self.requests.clear()
         calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 100_000, 1)]
         self.assertEqual([len(each.data) > 100_000 for (each,) in self.requests], [False, True])
-        self.wait(0.1)
-        calls += [self.client.get(b"a") for _ in range(1000)]  # type: ignore[misc]
-        self.wait(2.7)
-        self.assertTrue(lease.alive)
         self.result(gatherResults(calls))
 
     @pytest.mark.slow
     def test_oversized_call_fails_without_affecting_its_batch(self) -> None:
         calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 3 << 20, 1)]
         self.error(ProposalTooLarge, calls.pop(2))
-        self.assertEqual(max(each.version for each in self.result(gatherResults(calls))), 3)
+        self.assertEqual(max(self.result(gatherResults(calls))), 3)
 
     def test_only_calls_without_a_reply_are_retried_and_are_sent_unchanged(self) -> None:
-        self.delay_results(kv.Delete, 1, count=1)
+        self.delay_results(Delete, 1, count=1)
         calls: list[Deferred[Any]] = [self.client.get(b"a"), self.client.put(b"a", b""), self.client.delete(b"first")]
         self.result(calls[1])
         self.wait(0.1)
         self.cut()
-        self.assertEqual(self.result(calls[2]).deleted, 1)
+        self.assertEqual(self.result(calls[2]), 1)
         _, (_, deletion), (repeated,) = self.requests
         self.assertEqual(repeated._replace(timeout_ms=0), deletion._replace(timeout_ms=0))
 
@@ -144,13 +131,13 @@ class BatchTests(StoreTestCase):
         even if the refusal has a reason that ``apply`` could also give.
         """
 
-        def refuse(_node_id: int, _command: bytes) -> None:
+        def refuse(_command: object) -> None:
             raise DomainError("key_not_found")
 
         held = self.hold(lambda _: True)
         writing = self.client.put(b"a", b"")
         self.cluster.until(lambda: bool(held))
-        self.patch(self.cluster, "check_command", refuse)
+        self.patch(self, "check_command", refuse)
         self.cut()
         self.assertIn("a repetition ended with", str(self.error(OutcomeUnknown, writing)))
 
@@ -160,11 +147,11 @@ class BatchTests(StoreTestCase):
         held = self.hold(lambda command: command.key == b"slow")
         slow = self.client.put(b"slow", b"")
         results = self.result(gatherResults([self.client.put(b"a", b"") for _ in range(600)]), 2)
-        self.assertEqual(sorted(each.version for each in results), list(range(1, 601)))
+        self.assertEqual(sorted(results), list(range(1, 601)))
         first, *others = (call for request in self.requests for call in request)
         self.assertEqual(max(each.sequence for each in others if each.session == first.session), first.sequence + 63)
         held[0].callback(None)
-        self.assertEqual(self.result(slow).version, 1)
+        self.assertEqual(self.result(slow), 1)
 
     @pytest.mark.slow
     def test_queued_calls_are_not_sent_to_a_member_found_unresponsive(self) -> None:

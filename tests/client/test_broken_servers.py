@@ -6,54 +6,36 @@ import json
 from collections.abc import Callable
 from typing import Any
 
-import cbor2
 import pytest
 from twisted.internet.defer import Deferred
 
-from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
-from tests.kits.web.fake_cluster import ONE, TWO
+from tests.kits.web.fake_cluster import ONE, TWO, KeysClientTestCase
+from tests.kits.web.keys_clients import KeysClient
+from tests.kits.web.nonsense import NONSENSE, PAGE, frame
 from zlayer_consensus._encoding import calls
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame, take_frames
-from zlayer_consensus.contrib.kv import KeyValueClient
-from zlayer_consensus.contrib.kv._client import _stream
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused
 
-PAGE = b"<html>Please log in</html>"
-FIELDS = ("session", "cluster_id", "id", "members", "leader_id", "snapshot", "index", "leases", "header", "result")
-NONSENSE = [
-    (200, PAGE),
-    (204, b""),
-    (200, b"{}"),
-    (200, b"[]"),
-    (200, b"[" * 100_000),
-    (200, json.dumps(dict.fromkeys(FIELDS, (1,))).encode()),
-    (500, b'{"code": [], "message": "", "attributes": {}}'),
-]
-READS: dict[str, Callable[[KeyValueClient], Deferred[Any]]] = {
+READS: dict[str, Callable[[KeysClient], Deferred[Any]]] = {
     "get": lambda client: client.get("a"),
     "cluster": lambda client: client.cluster(),
     "members": lambda client: client.members(),
-    "leases": lambda client: client.leases(),
     "snapshot": lambda client: client.snapshot(),
     "check_writes": lambda client: client.check_writes(),
     "backup": lambda client: client.backup(lambda chunk: 1 / 0),
 }
-WRITES: dict[str, Callable[[KeyValueClient], Deferred[Any]]] = {
+WRITES: dict[str, Callable[[KeysClient], Deferred[Any]]] = {
     "put": lambda client: client.put("a", ""),
     "move_member": lambda client: client.move_member(2, "10.0.0.5:7000"),
     "transfer": lambda client: client.transfer_leadership(2),
 }
 
 
-def frame(result: object, status: int = RESULT, position: int = 0) -> bytes:
-    return encode_frame([Reply(position, status, cbor2.dumps(result), 0)])
-
-
 def error_body(code: str, **attributes: object) -> bytes:
     return json.dumps({"code": code, "message": "text", "attributes": attributes}).encode()
 
 
-class BrokenServerTests(StoreClientTestCase):
+class BrokenServerTests(KeysClientTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.client = self.make(ONE, discover=False, timeout=0.05)  # time for one attempt
@@ -87,25 +69,17 @@ class BrokenServerTests(StoreClientTestCase):
             self.cluster.replace_responses(200, json.dumps(status).encode(), target="/v1/status")
             self.result(self.make(ONE, cluster_id=self.client.cluster_id).get("a"))
 
-    def test_reply_that_cannot_be_the_result_of_its_call_counts_as_lost(self) -> None:
-        put, found = [1, 2, 2, 1], [3, 2, [], False]
-        for body in (
-            b"\0\0\0\1\1",
-            frame(put, position=1),
-            frame(put, 204),
-            *map(frame, (None, [], [1], [1, "2", 2, 1], [*put, [b"a", b"short"]], found)),
-        ):
+    def test_reply_that_cannot_belong_to_its_call_counts_as_lost(self) -> None:
+        for body in (b"\0\0\0\1\1", frame(2, position=1), frame(2, 204)):
             self.cluster.replace_responses(200, body)
             self.error(OutcomeUnknown, self.client.put("a", ""))
-        for result in (put, [3, 2, [], True], [3, 2, [[1, bytes(99)]], False]):
-            self.cluster.replace_responses(200, frame(result))
-            self.error(ClusterUnreachable, self.client.range())
+            self.error(ClusterUnreachable, self.client.get("a"))
 
     @pytest.mark.slow
     def test_write_continues_at_another_member(self) -> None:
         for version, target in enumerate(("/v1/status", "/v1/sessions", "/v1/calls"), 2):
             self.cluster.replace_responses(200, PAGE, ONE, target=target)
-            self.assertEqual(self.result(self.make(ONE, TWO).put("a", "")).version, version)
+            self.assertEqual(self.result(self.make(ONE, TWO).put("a", "")), version)
 
     def test_write_has_certainly_failed_only_if_a_proxy_has_refused_the_request_itself(self) -> None:
         for kind, statuses in ((ClusterUnreachable, (302, 401, 413, 429)), (OutcomeUnknown, (303, 403, 408, 499, 503))):
@@ -130,29 +104,8 @@ class BrokenServerTests(StoreClientTestCase):
     def test_request_that_has_arrived_too_slowly_for_a_node_continues_at_another_member(self) -> None:
         self.cluster.replace_responses(408, error_body("request_timeout"), ONE)
         client = self.make(ONE, TWO, discover=False)
-        self.assertEqual(self.result(client.put("a", "")).version, 2)
+        self.assertEqual(self.result(client.put("a", "")), 2)
         self.assertEqual(self.result(self.make(ONE, TWO, discover=False).get("a")).version, 2)
-
-    def test_watch_continues_at_another_member(self) -> None:
-        self.cluster.silent = {TWO}
-        lines = (b"[]\n", b'{"result": {"compact_revision": 1e999}}\n', b'{"error": 1}\n')
-        for status, body in (*NONSENSE, *((200, each) for each in lines)):
-            self.cluster.replace_responses(status, body, ONE)
-            watch = self.make(ONE, TWO, discover=False).watch("a", start_revision=1)
-            reading = watch.read()
-            self.wait(0.1)
-            self.assertNoResult(reading)
-            self.assertEqual(self.addresses()[-2:], [ONE, TWO])
-            watch.close()
-
-    def test_watch_fails_at_a_message_without_an_end(self) -> None:
-        self.patch(_stream, "MAX_RESPONSE_BYTES", 1000)
-        watch = _stream.HttpWatch(self.clock, ONE, 10, lambda: None)
-        reading = watch.read()
-        watch.dataReceived(bytes(1000))
-        self.assertNoResult(reading)
-        watch.dataReceived(b" ")
-        self.failureResultOf(reading, ConsensusError)
 
     def test_frame_that_is_too_large_is_refused_at_its_start_and_a_node_sends_none(self) -> None:
         self.assertRaises(ValueError, take_frames, bytearray(PAGE))

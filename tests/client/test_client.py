@@ -1,4 +1,4 @@
-"""Tests for ``KeyValueClient`` against the HTTP interface of fake nodes, in memory and with a fake clock."""
+"""Tests for ``ApplicationClient`` against the HTTP interface of fake nodes, in memory and with a fake clock."""
 
 import json
 from typing import Any
@@ -11,9 +11,8 @@ from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 from twisted.web.client import ResponseNeverReceived
 
-from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
-from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO
-from zlayer_consensus.contrib.kv import KeyValueClient
+from tests.kits.web.fake_cluster import ONE, THREE, TUNNEL, TWO, KeysClientTestCase
+from tests.kits.web.keys_clients import KeysClient
 from zlayer_consensus.daemon._api import _admin
 from zlayer_consensus.errors import (
     ClientClosed,
@@ -34,7 +33,7 @@ from zlayer_consensus.errors import (
 from zlayer_consensus.status import LogPosition
 
 
-class AdministrationTests(StoreClientTestCase):
+class AdministrationTests(KeysClientTestCase):
     """Tests for the calls that report status, change the membership and transfer leadership."""
 
     def test_client_pinned_to_one_member_sends_requests_only_there(self) -> None:
@@ -87,7 +86,7 @@ class AdministrationTests(StoreClientTestCase):
         self.assertEqual((error.target, error.reason), (3, "it lags behind"))
 
 
-class FailOverTests(StoreClientTestCase):
+class FailOverTests(KeysClientTestCase):
     def test_client_given_only_a_follower_switches_to_the_leader_once_it_is_reachable(self) -> None:
         self.node.leader_id = 2
         client = self.make(THREE)
@@ -104,14 +103,14 @@ class FailOverTests(StoreClientTestCase):
         client = self.make(THREE)
         self.result(client.get(b"a"))
         self.cluster.down = {ONE, THREE}
-        self.assertEqual(self.result(client.put(b"a", b"1")).version, 1)
+        self.assertEqual(self.result(client.put(b"a", b"1")), 1)
         self.assertEqual(self.addresses()[-1], TWO)
 
     @pytest.mark.slow
     def test_write_with_lost_response_is_applied_once(self) -> None:
         self.result(self.client.put(b"a", b"0"))
         self.cluster.losing_responses = {ONE}
-        self.assertEqual(self.result(self.client.put(b"a", b"1")).version, 2)
+        self.assertEqual(self.result(self.client.put(b"a", b"1")), 2)
         self.assertEqual(self.addresses()[-2:], [ONE, TWO])
         self.assertEqual(self.result(self.client.get(b"a")).version, 2)
 
@@ -121,7 +120,7 @@ class FailOverTests(StoreClientTestCase):
         writing = self.client.put(b"a", b"1")
         self.clock.advance(2.9)
         self.assertNoResult(writing)
-        self.assertEqual(self.result(writing, 0.2).version, 1)
+        self.assertEqual(self.result(writing, 0.2), 1)
         self.result(self.client.put(b"a", b"2"))
         self.assertEqual(self.addresses(), [ONE, ONE, TWO, TWO, TWO])
 
@@ -132,7 +131,7 @@ class FailOverTests(StoreClientTestCase):
         self.cluster.other.cluster_id, self.cluster.other.failure = self.node.cluster_id, OutcomeUnknown("no quorum")
         self.node.leader_id = 2
         for version in (2, 3):
-            self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
+            self.assertEqual(self.result(self.client.put(b"a", b"")), version)
         self.assertEqual(self.addresses()[2:], [ONE, TWO, TWO])
 
     @pytest.mark.slow
@@ -144,7 +143,7 @@ class FailOverTests(StoreClientTestCase):
         self.assertNoResult(writing)
         self.assertLess(len(self.addresses()), 30, "the client backs off")
         self.node.leader_id = 1
-        self.assertEqual(self.result(writing, 0.5).version, 1)
+        self.assertEqual(self.result(writing, 0.5), 1)
 
     @pytest.mark.slow
     def test_read_without_a_leader_fails_with_not_leader(self) -> None:
@@ -157,7 +156,7 @@ class FailOverTests(StoreClientTestCase):
         with patch.object(self.node, "read_state", read_state):
             for seconds in (1, 7, 10):
                 self.error(NotLeader, self.client.get(b"a", timeout=seconds), seconds)
-                self.error(NotLeader, self.client.range(b"a", timeout=seconds), seconds)
+                self.error(NotLeader, self.client.scan(b"a", timeout=seconds), seconds)
 
     def test_client_follows_the_leader_hint_of_a_not_leader_error(self) -> None:
         self.node.failure = NotLeader(2)
@@ -234,18 +233,18 @@ class FailOverTests(StoreClientTestCase):
         for addresses in ((), ("10.0.0.1",), ("ftp://a:1",), ("a b:1",)):
             self.assertRaises(ValueError, self.make, *addresses)
         self.assertIn("needs TLS settings", str(self.assertRaises(ValueError, self.make, "https://a:1")))
-        self.assertIn("not one string", str(self.assertRaises(TypeError, KeyValueClient, self.clock, "a:1")))
+        self.assertIn("not one string", str(self.assertRaises(TypeError, KeysClient, self.clock, "a:1")))
 
     def test_error_suggests_tls_if_the_node_closes_a_plain_connection(self) -> None:
         """A node that expects TLS closes a plain connection without a response, so missing TLS is a likely cause."""
         agent = Mock(
             spec=["request"], request=lambda *_, **__: fail(ResponseNeverReceived([Failure(ConnectionDone())]))
         )
-        client = KeyValueClient(self.clock, ["a:1"], agent=agent)
+        client = KeysClient(self.clock, ["a:1"], agent=agent)
         self.assertIn("does the node expect TLS?", str(self.error(ClusterUnreachable, client.get(b"a"), 10)))
 
 
-class OtherClusterTests(StoreClientTestCase):
+class OtherClusterTests(KeysClientTestCase):
     """The members advertise addresses at which the client reaches a different cluster."""
 
     def setUp(self) -> None:
@@ -257,13 +256,12 @@ class OtherClusterTests(StoreClientTestCase):
     def test_node_of_another_cluster_executes_none_of_the_clients_requests(self) -> None:
         self.node.leader_id = 2  # where the other cluster's node also calls itself the leader
         for version in (1, 2, 3):
-            self.assertEqual(self.result(self.client.put(b"a", b"")).version, version)
+            self.assertEqual(self.result(self.client.put(b"a", b"")), version)
         self.assertEqual(self.client.cluster_id, self.node.cluster_id.hex())
         self.cluster.down = {TUNNEL}
         for call in (
             self.client.get(b"a", stale=True),
             self.client.delete(b"a"),
-            self.client.compact(1),
             self.client.remove_member(3),
             self.client.status(),
             self.client.backup(self.fail),
@@ -298,7 +296,7 @@ class OtherClusterTests(StoreClientTestCase):
             self.assertEqual(error.cluster_id, self.node.cluster_id.hex())
             self.wait(11)
         self.assertEqual(self.cluster.other.applied, 0)
-        self.assertEqual(self.result(self.make(TUNNEL).put(b"a", b"")).version, 1)
+        self.assertEqual(self.result(self.make(TUNNEL).put(b"a", b"")), 1)
 
     def test_client_with_explicit_cluster_id_skips_addresses_of_another_cluster(self) -> None:
         client = self.make(ONE, TUNNEL, cluster_id=self.node.cluster_id.hex())
@@ -327,7 +325,7 @@ class OtherClusterTests(StoreClientTestCase):
         self.assertEqual([self.result(each) for each in calls], [None] * 50)
 
 
-class SlowClusterTests(StoreClientTestCase):
+class SlowClusterTests(KeysClientTestCase):
     def slow_down(self, seconds: float) -> None:
         """Makes each entry take ``seconds``. A node gives up at the request's timeout, by default after 5 s."""
 
@@ -346,15 +344,15 @@ class SlowClusterTests(StoreClientTestCase):
     def test_first_write_succeeds_on_a_slow_cluster(self) -> None:
         """The first write needs two log entries, because it also registers the session."""
         self.slow_down(4)
-        self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 1)
+        self.assertEqual(self.result(self.client.put(b"a", b""), 10), 1)
 
     @pytest.mark.slow
     def test_each_retry_gets_a_longer_timeout(self) -> None:
         self.result(self.client.put(b"a", b""))
         self.slow_down(8)
-        self.assertEqual(self.result(self.client.put(b"a", b"", timeout=30), 30).version, 2)
+        self.assertEqual(self.result(self.client.put(b"a", b"", timeout=30), 30), 2)
         count = len(self.addresses())
-        self.assertEqual(self.result(self.client.put(b"a", b""), 10).version, 3)
+        self.assertEqual(self.result(self.client.put(b"a", b""), 10), 3)
         self.assertEqual(len(self.addresses()), count + 1, "the client keeps the longer timeout")
 
     @pytest.mark.slow
@@ -372,7 +370,7 @@ class SlowClusterTests(StoreClientTestCase):
         self.assertEqual(self.result(self.client.transfer_leadership(2, timeout=3600)), 2)
 
 
-class CloseTests(StoreClientTestCase):
+class CloseTests(KeysClientTestCase):
     def close(self) -> None:
         closing = self.client.close()
         self.clock.advance(0)
@@ -407,7 +405,7 @@ class CloseTests(StoreClientTestCase):
         self.close()
 
 
-class SessionTests(StoreClientTestCase):
+class SessionTests(KeysClientTestCase):
     @pytest.mark.slow
     def test_writes_queued_during_session_registration_are_all_applied(self) -> None:
         self.node.hold = True
@@ -415,13 +413,13 @@ class SessionTests(StoreClientTestCase):
         self.node.hold = False
         self.node.release()
         self.wait(1)
-        self.assertEqual(sorted(self.result(each).version for each in writes), list(range(1, 501)))
+        self.assertEqual(sorted(self.result(each) for each in writes), list(range(1, 501)))
 
     @pytest.mark.slow
     def test_write_registers_a_new_session_if_the_old_one_has_expired(self) -> None:
         self.result(self.client.put(b"a", b"1"))
         self.node.sessions.clear()
-        self.assertEqual(self.result(self.client.put(b"a", b"2")).version, 2)
+        self.assertEqual(self.result(self.client.put(b"a", b"2")), 2)
         self.assertEqual(len(self.node.sessions), 1)
 
     @pytest.mark.slow

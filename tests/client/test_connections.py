@@ -16,22 +16,27 @@ from twisted.internet.testing import MemoryReactorClock, StringTransport
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Site
 
+from tests.kits.applications.keys import KEYS, TYPES, Entry, Get
 from tests.kits.network.relay import Relay
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
+from tests.kits.web.keys_clients import KeysClient
 from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._drivers._driver import Exchange, Request
 from zlayer_consensus.client._drivers._treq import TreqDriver
-from zlayer_consensus.contrib.kv import APPLICATION, KeyValue, KeyValueClient, PutResult, RangeResult, Result
-from zlayer_consensus.contrib.kv._commands import dump_result
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable, PeerUnreachable
 
 reactor: Any = _reactor
 
 
-def frame_with(result: Result) -> bytes:
-    return encode_frame([Reply(0, RESULT, dump_result(result), 0)])
+def frame_with(result: bytes) -> bytes:
+    return encode_frame([Reply(0, RESULT, result, 0)])
+
+
+def found(entry: Entry | None) -> bytes:
+    """Return the encoded result of a ``Get``."""
+    return TYPES.result_codec(Get(b"a")).encode(entry)
 
 
 class NarrowTransport(StringTransport):
@@ -53,7 +58,7 @@ class SlowLinkTests(SynchronousTestCase):
 
     def setUp(self) -> None:
         self.reactor = MemoryReactorClock()
-        self.client = KeyValueClient(self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, timeout=60)
+        self.client = KeysClient(self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, timeout=60)
         self.transport: Any = NarrowTransport()
 
     def accept(self) -> None:
@@ -77,8 +82,8 @@ class SlowLinkTests(SynchronousTestCase):
         writing = self.upload(60)
         self.assertGreater(self.reactor.seconds(), 10)
         self.assertTrue(self.VALUE in self.transport.value())
-        self.respond(frame_with(PutResult(2, 2, 1)))
-        self.assertEqual(self.successResultOf(writing).revision, 2)
+        self.respond(frame_with(TYPES.encode_response(2)))
+        self.assertEqual(self.successResultOf(writing), 2)
 
     def test_slow_upload_fails_at_the_timeout_of_the_call(self) -> None:
         """The node has not received the whole request, so the write has certainly not happened."""
@@ -89,7 +94,7 @@ class SlowLinkTests(SynchronousTestCase):
     def test_slow_download_succeeds_while_it_makes_progress(self) -> None:
         reading: Deferred[Any] = self.client.get(b"a")
         self.accept()
-        body = frame_with(RangeResult(2, (KeyValue(b"a", b"v" * 30, 2, 2, 1),)))
+        body = frame_with(found(Entry(b"a", b"v" * 30, 1)))
         self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n" % len(body))
         for start in range(0, len(body), 10):
             self.reactor.advance(2)
@@ -98,17 +103,17 @@ class SlowLinkTests(SynchronousTestCase):
 
     def test_token_function_is_called_for_each_request(self) -> None:
         tokens = ["old"]
-        client = KeyValueClient(
+        client = KeysClient(
             self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, token=lambda: tokens[-1]
         )
         self.transport = StringTransport()
         _ = client.get(b"a")
         self.accept()
-        self.respond(frame_with(RangeResult(2, ())))
+        self.respond(frame_with(found(None)))
         tokens.append("new")
         _ = client.get(b"a")
         self.assertEqual(re.findall(rb"Bearer (\w+)", self.transport.value()), [b"old", b"new"])
-        self.respond(frame_with(RangeResult(2, ())))
+        self.respond(frame_with(found(None)))
         tokens.append("two\nlines")
         self.failureResultOf(client.get(b"a"), ValueError)
 
@@ -146,15 +151,15 @@ class DroppedConnectionTests(TestCase):
 
     @pytest.mark.slow
     async def test_one_timeout_discards_all_idle_connections_to_the_member(self) -> None:
-        relay, clock = self.relay_to(FakeNode(APPLICATION)), Clock()
-        client = KeyValueClient(reactor, [relay.address], discover=False, clock=clock)
+        relay, clock = self.relay_to(FakeNode(KEYS)), Clock()
+        client = KeysClient(reactor, [relay.address], discover=False, clock=clock)
         self.addCleanup(client.close)
         await gatherResults([client.put(b"a", bytes(BATCH_BYTES)) for _ in range(20)])
         self.assertEqual(relay.accepted, 20)
         relay.forget()
         writing = client.put(b"a", b"")
         clock.pump([3, 0.05])
-        self.assertEqual((await writing).version, 21)
+        self.assertEqual(await writing, 21)
 
     @pytest.mark.slow
     async def test_one_timeout_also_discards_idle_connections_to_other_members(self) -> None:
@@ -162,9 +167,9 @@ class DroppedConnectionTests(TestCase):
         A NAT may drop all connections at once. If the client kept them, a call would wait on each in turn, with a
         doubled timeout, and fail.
         """
-        node, clock = FakeNode(APPLICATION), Clock()
+        node, clock = FakeNode(KEYS), Clock()
         relays = [self.relay_to(node), self.relay_to(node)]
-        client = KeyValueClient(reactor, [each.address for each in relays], discover=False, clock=clock)
+        client = KeysClient(reactor, [each.address for each in relays], discover=False, clock=clock)
         self.addCleanup(client.close)
         for each in relays:
             await client.at(each.address).get(b"a")

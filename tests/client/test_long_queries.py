@@ -8,19 +8,17 @@ import pytest
 from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.task import deferLater
 
-from tests.contrib.kits.kv.store_clients import StoreTestCase
-from zlayer_consensus.contrib.kv._calls import KeyValueCalls
+from tests.kits.web.three_nodes import KeysTestCase
+from zlayer_consensus.daemon._api._clients._application import ApplicationCalls
 from zlayer_consensus.errors import DeadlineExceeded
 
 
-class LongQueryTests(StoreTestCase):
-    over_http = True
-
+class LongQueryTests(KeysTestCase):
     def setUp(self) -> None:
         super().setUp()
         self.result(self.client.put(b"key", b"value"))
         self.seconds, self.runs = 0.0, 0
-        query: Any = KeyValueCalls.query
+        query: Any = ApplicationCalls.query
 
         def late(_result: object, seconds: float) -> NoReturn:
             raise DeadlineExceeded("query", seconds)
@@ -33,7 +31,7 @@ class LongQueryTests(StoreTestCase):
             )
             return working.addTimeout(timeout, self.clock, late)
 
-        self.patch(KeyValueCalls, "query", slowly)
+        self.patch(ApplicationCalls, "query", slowly)
 
     @pytest.mark.slow
     def test_query_that_fits_into_its_timeout_runs_once(self) -> None:
@@ -61,8 +59,3 @@ class LongQueryTests(StoreTestCase):
     def test_query_with_a_long_timeout_leaves_a_member_that_is_cut_off_from_the_leader(self) -> None:
         self.cluster.isolate(self.home)
         self.assertIsNotNone(self.result(self.client.get(b"key", timeout=60), 3.5))
-
-    def test_stale_query_with_a_long_timeout_leaves_a_member_that_cannot_catch_up_after_its_start(self) -> None:
-        self.cluster.isolate(self.away)
-        self.patch(type(self.away.serving), "has_passed_barrier", False)
-        self.assertIsNotNone(self.result(self.other.get(b"key", stale=True, timeout=60), 3.5))

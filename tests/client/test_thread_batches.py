@@ -14,14 +14,14 @@ from typing import Any
 
 import pytest
 
+from tests.kits.applications.keys import TYPES, Entry
 from tests.kits.threads import in_thread
+from tests.kits.web.keys_clients import BlockingKeysClient
 from zlayer_consensus._encoding.calls import RESULT, Reply, decode_calls, encode_frame
 from zlayer_consensus.client import BlockingDriver, _batches
 from zlayer_consensus.client._drivers import _blocking
 from zlayer_consensus.client._drivers._driver import Exchange
 from zlayer_consensus.client._drivers._responses import Response
-from zlayer_consensus.contrib.kv import KeyValue, RangeResult, blocking
-from zlayer_consensus.contrib.kv._commands import dump_result
 from zlayer_consensus.errors import ClientClosed, ClusterUnreachable
 
 
@@ -35,7 +35,7 @@ class Scene:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.requests: list[list[str]] = []
         self.token = ""
-        self.client = blocking.KeyValueClient(
+        self.client = BlockingKeysClient(
             ["127.0.0.1:1"], discover=False, cluster_id="c" * 32, token=lambda: self.token, timeout=600
         )
         self._held: dict[str, threading.Event] = {}
@@ -52,18 +52,19 @@ class Scene:
         monkeypatch.setattr(_batches, "_THREAD_HOLD_SECONDS", 60)  # so that only the end of a request ends a wait
 
     async def _exchange(self, exchange: Exchange) -> Response:
-        keys = [each.data[1:].decode() for each in decode_calls(exchange.request.body)]
+        queries = [TYPES.client_query_codec.decode(each.data) for each in decode_calls(exchange.request.body)]
+        keys = [each.key.decode() for each in queries]
         self.requests.append(keys)
         for position, key in sorted(enumerate(keys), key=lambda each: each[1].startswith("slow")):
             if key.startswith("slow"):
                 self._blocked.put(threading.current_thread().name)
                 self._held[key].wait(120)
-            result = dump_result(RangeResult(2, (KeyValue(key.encode(), b"", 2, 2, 1),)))
+            result = TYPES.result_codec(queries[position]).encode(Entry(key.encode(), b"", 1))
             exchange.received(200, {}, encode_frame([Reply(position, RESULT, result, 0)]))
         return exchange.response(200, {})
 
     def read(self, key: str, timeout: float | None = None) -> str:
-        found = self.client.get(key, timeout=timeout)
+        found: Entry | None = self.client.get(key, timeout=timeout)
         assert found is not None
         return found.key.decode()
 

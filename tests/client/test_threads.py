@@ -8,28 +8,16 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from twisted.internet.defer import maybeDeferred
-from twisted.internet.interfaces import IReactorFromThreads
-from twisted.internet.testing import MemoryReactorClock
 from twisted.trial.unittest import SynchronousTestCase
-from zope.interface import implementer
 
-from zlayer_consensus.contrib import kv
-from zlayer_consensus.contrib.kv import KeyValueClient, LocalClient
-from zlayer_consensus.testing import Cluster
-
-
-@implementer(IReactorFromThreads)
-class RunningReactor(MemoryReactorClock):
-    """Runs in the thread of the test."""
-
-    def callFromThread(self, callable: Callable[..., Any], *args: object, **kwargs: object) -> None:
-        callable(*args, **kwargs)
+from tests.kits.running_reactor import RunningReactor
+from tests.kits.web.keys_clients import KeysClient
 
 
 class WrongThreadTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.reactor = RunningReactor()
-        self.client = KeyValueClient(self.reactor, ["127.0.0.1:1"])
+        self.client = KeysClient(self.reactor, ["127.0.0.1:1"])
 
     def assert_nothing_was_done(self) -> None:
         self.assertEqual((self.reactor.tcpClients, self.reactor.getDelayedCalls()), ([], []))
@@ -41,11 +29,6 @@ class WrongThreadTests(SynchronousTestCase):
             lambda: client.get("a"),
             client.status,
             client.close,
-            client.lock("a", timeout=1).acquire,
-            client.lock("a").release,
-            client.lease().grant,
-            client.watch("a", start_revision=1).read,
-            client.watch("a").close,
         ]
         with ThreadPoolExecutor(1) as pool:
             for call in calls:
@@ -59,12 +42,3 @@ class WrongThreadTests(SynchronousTestCase):
 
         self.assertIn("zlayer_consensus.aio", str(self.assertRaises(RuntimeError, asyncio.run, put())))
         self.assert_nothing_was_done()
-
-    def test_local_client_refuses_calls_from_another_thread_and_changes_nothing(self) -> None:
-        with Cluster(kv.APPLICATION, 1) as cluster, ThreadPoolExecutor(1) as pool:
-            client = LocalClient(cluster.node())
-            lock = cluster.wait(client.lock("a").acquire())
-            for call in (lock.release, client.close):
-                self.failureResultOf(pool.submit(maybeDeferred, call).result(), RuntimeError)
-            self.assertTrue(lock.held)
-            cluster.wait(client.close())

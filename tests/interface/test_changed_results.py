@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import enum
-import json
-from dataclasses import dataclass, field, make_dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any
 
 import pytest
 
 import zlayer_consensus as zc
-from tests.contrib.replicated.test_clients import post
 from tests.kits.applications.functions import function_application
 from tests.kits.real_nodes.served_node import served
+from tests.kits.web.json_posts import post
 from zlayer_consensus import blocking
-from zlayer_consensus.contrib import replicated
 from zlayer_consensus.errors import ResultUnavailable
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
@@ -89,36 +87,48 @@ MIXED: dict[Any, str] = {1: "number", "1": "text"}
 COLLISION = "two keys would both be '1'"
 
 
-@dataclass
-class Mixed(replicated.Replicated):
-    rows: list[dict[Any, str]] = field(default_factory=lambda: [MIXED, {1: "number"}])
+@dataclass(frozen=True)
+class First(zc.Query[dict[Any, str]]):
+    pass
 
-    @replicated.query
-    def first(self) -> dict[Any, str]:
-        return self.rows[0]
 
-    @replicated.command
-    def pop(self) -> dict[Any, str]:
-        return self.rows.pop(0)
+@dataclass(frozen=True)
+class Pop(zc.Command[dict[Any, str]]):
+    pass
 
-    @replicated.query
-    def refuse(self) -> None:
+
+@dataclass(frozen=True)
+class Refuse(zc.Query[None]):
+    pass
+
+
+def answer(rows: list[dict[Any, str]], query: First | Refuse) -> dict[Any, str]:
+    if isinstance(query, Refuse):
         raise zc.DomainError("mixed", "look", {"row": MIXED})
+    return rows[0]
+
+
+ROWS = function_application(
+    [MIXED],
+    lambda rows, command: rows.pop(0),
+    zc.declare_raft_types(Pop, client_commands=Pop, client_queries=First | Refuse),
+    query=answer,
+)
 
 
 def test_keys_that_are_equal_in_json_are_refused_in_a_result_and_reported_in_a_refusal() -> None:
-    with served(zc.Application(Mixed)) as address:
-        with blocking.ApplicationClient(Mixed, [address], timeout=60) as client:
-            assert client.query(Mixed.first()) == MIXED
+    with served(ROWS) as address:
+        with blocking.ApplicationClient(ROWS, [address], timeout=60) as client:
+            assert client.query(First()) == MIXED
 
-        _, error = post(address, "calls/first", {})
+        _, error = post(address, "calls/First", {})
         assert COLLISION in error["message"]
 
-        _, error = post(address, "calls/pop", {})
+        _, error = post(address, "calls/Pop", {})
         assert error["code"] == ResultUnavailable.code
         assert COLLISION in error["message"]
 
-        status, error = post(address, "calls/refuse", {})
+        status, error = post(address, "calls/Refuse", {})
         assert (status, error["code"], error["attributes"]) == (409, "mixed", {})
         assert COLLISION in error["message"]
 
@@ -127,12 +137,3 @@ def test_texts_in_json_that_stand_for_equal_keys_are_refused() -> None:
     codec = zc.declare_raft_types(dict[float, str]).request_codec
     with pytest.raises(zc.ConversionError, match=r"the key '1\.0' equals an earlier one"):
         codec.from_json({"1": "a", "1.0": "b"})
-
-
-def test_page_of_a_field_says_which_item_json_cannot_show() -> None:
-    with Cluster(Mixed, size=1) as cluster:
-        cluster.query(Mixed.first())
-        machine: Any = cluster.node(1).machine
-        first, second = json.loads(machine.pages().page("rows", 0, 2).as_json())["items"]
-        assert COLLISION in first["value"]
-        assert second["value"] == {"1": "number"}

@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import math
 import pickle
 import tracemalloc
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date
 from decimal import Decimal
-from enum import Enum
-from functools import partial
 from http import HTTPStatus
 from ipaddress import IPv4Address
 from types import new_class
-from typing import Any, NamedTuple, Self
+from typing import Any
 from unittest.mock import ANY
 
 import attrs
@@ -27,226 +23,48 @@ from twisted.internet.defer import Deferred
 from twisted.web.resource import Resource
 
 import zlayer_consensus as zc
-from tests.contrib.replicated.test_clients import post
+from tests.kits.applications.refusals import (
+    DECLARED,
+    ERRORS,
+    FAULTY,
+    OFFERS,
+    SHOP,
+    Ask,
+    Buy,
+    BuyEach,
+    Closed,
+    Explained,
+    Late,
+    Offer,
+    Orders,
+    Replaced,
+    Seat,
+    Size,
+    SoldOut,
+    TooMany,
+    shop,
+    with_field,
+)
+from tests.kits.cases import refusals as cases
+from tests.kits.cases.refusals import assert_is_like, notes_of, refusal_of, refusals_on_every_route
 from tests.kits.real_nodes.served_node import served
 from tests.kits.refusal_warnings import refusal_warnings
-from zlayer_consensus import aio, blocking
+from tests.kits.web.json_posts import post
+from zlayer_consensus import blocking
 from zlayer_consensus._encoding.calls import MAX_RESPONSE_BYTES
 from zlayer_consensus._encoding.cbor import FEW_ITEMS
 from zlayer_consensus._encoding.refusals import REFUSAL, parts_of
-from zlayer_consensus.contrib import replicated
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.testing import Cluster
 
 
-class Size(Enum):
-    LARGE = "large"
+class TestStateMachine(cases.RefusalCases):
+    application = SHOP
+    buy = Buy
+    ask = Ask
 
-
-@dataclass(frozen=True)
-class Offer:
-    size: Size
-    price: Decimal
-
-
-class Closed(zc.DomainError):
-    pass
-
-
-class ClosedToday(Closed):
-    """Only its base is declared."""
-
-
-@dataclass
-class SoldOut(zc.DomainError):
-    item: str
-
-    @property
-    def hint(self) -> str:
-        return f"ask for {self.item} tomorrow"
-
-    def __str__(self) -> str:
-        return f"{self.item} is sold out"
-
-
-@dataclass(slots=True, kw_only=True)
-class Replaced(SoldOut):
-    offers: tuple[Offer, ...] = ()
-
-
-def from_dozens(dozens: int) -> int:
-    return dozens * 12
-
-
-@attrs.define
-class TooMany(zc.DomainError):
-    _most: int = attrs.field(converter=from_dozens)
-
-
-@dataclass
-class Late(zc.DomainError):
-    days: int
-    message: str = "it is late"
-
-
-@dataclass
-class Explained(zc.DomainError):
-    item: str
-
-    def __post_init__(self) -> None:
-        super().__init__(f"there is no {self.item}")
-
-
-@dataclass
-class Booked(zc.DomainError):
-    until: date
-    seats: frozenset[int]
-    prices: dict[Size, Decimal]
-    offer: Offer | None
-
-
-class OwnConstructor(zc.DomainError):
-    def __init__(self, item: str) -> None:
-        super().__init__(f"no {item} is left")
-        self.item = item
-
-
-class Orders:
-    class Closed(zc.DomainError):
-        """It has the name of a declared class."""
-
-
-def changed(error: zc.DomainError, **attributes: object) -> zc.DomainError:
-    vars(error).update(attributes)
-    return error
-
-
-OFFERS = (Offer(Size.LARGE, Decimal("1.10")),)
-ERRORS: dict[str, Callable[[], zc.DomainError]] = {
-    "message": lambda: Closed("we open at nine"),
-    "dataclass": lambda: SoldOut("pear"),
-    "inherited": lambda: Replaced("pear", offers=OFFERS),
-    "attrs": lambda: TooMany(2),
-    "message field": lambda: Late(2, "two days late"),
-    "post_init": lambda: Explained("pear"),
-    "containers": lambda: Booked(date(2027, 1, 4), frozenset({7}), {Size.LARGE: Decimal(2)}, None),
-    "namesake": lambda: Orders.Closed("all orders are closed"),
-    "wrong type": lambda: changed(SoldOut("pear"), item=7),
-    "nested wrong type": lambda: Replaced("pear", offers=(Offer(Size.LARGE, 1.1),)),  # type: ignore[arg-type]
-    "attribute": lambda: changed(SoldOut("pear"), shelf=3),
-    "attribute without fields": lambda: changed(Closed("we open at nine"), until=9),
-    "two texts": lambda: Closed("closed", "we open at nine"),
-    "assigned reason": lambda: changed(Closed("we open at nine"), reason="closed"),
-    "derived": lambda: ClosedToday("it is Sunday"),
-    "constructor": lambda: OwnConstructor("pear"),
-    "plain": lambda: zc.DomainError("sold_out", "none is left", {"left": 0}),
-    "telephone": lambda: zc.DomainError("call_failed", "nobody answers"),
-}
-DECLARED = ["message", "dataclass", "inherited", "attrs", "message field", "post_init", "containers"]
-FAULTY = {
-    "derived": "not declared; give declare_raft_types refusals=Closed | SoldOut | Replaced |",
-    "constructor": "| Booked | OwnConstructor",
-    "namesake": "another class with its name is declared",
-    "wrong type": "SoldOut.item: expected str, got int",
-    "nested wrong type": "Replaced.offers[0].price: expected Decimal, got float",
-    "attribute": "its attribute shelf is no field",
-    "attribute without fields": "its attribute until is no field",
-    "two texts": "it was given a reason and a message",
-    "assigned reason": "its attribute reason is not sent",
-}
-"""A part of the warning for each refusal that does not arrive as it was raised."""
-
-
-@dataclass(frozen=True)
-class Buy(zc.Command[None]):
-    how: str
-
-
-@dataclass(frozen=True)
-class Ask(zc.Query[None]):
-    how: str
-
-
-@dataclass(frozen=True)
-class BuyEach(zc.Command[list[int | SoldOut]]):
-    items: list[str]
-
-
-def apply(state: dict[str, int], call: Buy | Ask | BuyEach) -> list[int | SoldOut]:
-    if isinstance(call, BuyEach):
-        return [state.get(item) or SoldOut(item) for item in call.items]
-    raise ERRORS[call.how]()
-
-
-def shop(refusals: Any) -> zc.Application[Any, Any, Any]:
-    types = zc.declare_raft_types(Buy | BuyEach, client_commands=Buy | BuyEach, client_queries=Ask, refusals=refusals)
-    return zc.Application(lambda: zc.FunctionStateMachine({"fig": 3}, apply), name="shop", types=types, query=apply)
-
-
-SHOP = shop(Closed | SoldOut | Replaced | TooMany | Late | Explained | Booked)
-
-
-@dataclass
-class Counter(replicated.Replicated, refusals=Closed | SoldOut):
-    @replicated.command
-    def buy(self, how: str) -> None:
-        raise ERRORS[how]()
-
-
-class Catalogue(replicated.Replicated, refusals=SoldOut | Replaced):
-    @replicated.query
-    def ask(self, how: str) -> None:
-        raise ERRORS[how]()
-
-
-@dataclass(slots=True)
-class Store(Counter, Catalogue, refusals=TooMany | Late | Explained | Booked):
-    """It has refusals from two bases and of its own, and its decorator makes the class a second time."""
-
-
-both_levels = pytest.mark.parametrize(
-    ("application", "buy", "ask"), [(SHOP, Buy, Ask), (Store, Store.buy, Store.ask)], ids=["machine", "class"]
-)
-
-
-def refusal_of(call: Callable[[], object]) -> zc.DomainError:
-    with pytest.raises(zc.DomainError) as caught:
-        call()
-    return caught.value
-
-
-def refusals_on_every_route(cluster: Cluster[Any, Any, Any], command: Any, query: Any) -> Iterator[zc.DomainError]:
-    """Yield the errors at each node and at a client, and that of a reply which a session has kept."""
-    for caller in (*map(cluster.at, (1, 2, 3)), cluster.client()):
-        yield refusal_of(partial(caller.propose, command))
-        yield refusal_of(partial(caller.query, query))
-        yield refusal_of(partial(caller.wait_until, query))
-
-    node = cluster.node(cluster.wait_for_leader() % 3 + 1)
-    session = cluster.wait(node.register_session())
-    for _ in range(2):
-        yield refusal_of(lambda: cluster.wait(node.propose(command, session=session, sequence=1)))
-
-
-def assert_is_like(error: zc.DomainError, original: zc.DomainError) -> None:
-    assert type(error) is type(original)
-    assert repr(error) == repr(original)
-    assert (error.reason, error.message, error.details) == (original.reason, original.message, original.details)
-    assert str(error) == original.message
-    assert getattr(error, "hint", None) == getattr(original, "hint", None)
-
-
-def notes_of(error: BaseException) -> list[str]:
-    return getattr(error, "__notes__", [])
-
-
-@pytest.mark.slow
-@both_levels
-def test_declared_refusal_has_its_class_and_attributes_on_every_route(application: Any, buy: Any, ask: Any) -> None:
-    with Cluster(application) as cluster:
-        for how in DECLARED:
-            for error in refusals_on_every_route(cluster, buy(how), ask(how)):
-                assert_is_like(error, ERRORS[how]())
+    def declare(self, refusals: Any) -> None:
+        shop(refusals)
 
 
 @pytest.mark.parametrize("how", DECLARED)
@@ -410,40 +228,6 @@ def test_events_of_a_node_do_not_show_the_problem_which_may_quote_a_value() -> N
     assert text.endswith("see the node's log")
 
 
-@both_levels
-def test_refusal_without_a_class_needs_no_declaration(application: Any, buy: Any, ask: Any) -> None:
-    with Cluster(application) as cluster:
-        for error in refusals_on_every_route(cluster, buy("plain"), ask("plain")):
-            assert_is_like(error, ERRORS["plain"]())
-            assert notes_of(error) == []
-
-
-@both_levels
-def test_refusal_with_the_reason_call_failed_is_not_taken_for_a_bug(application: Any, buy: Any, ask: Any) -> None:
-    with Cluster(application) as cluster:
-        for error in refusals_on_every_route(cluster, buy("telephone"), ask("telephone")):
-            assert_is_like(error, ERRORS["telephone"]())
-
-
-@pytest.mark.slow
-@both_levels
-def test_blocking_and_asyncio_clients_get_a_declared_class(application: Any, buy: Any, ask: Any) -> None:
-    async def with_asyncio(address: str, how: str) -> list[Any]:
-        async with aio.ApplicationClient(application, [address], timeout=60) as client:
-            return [*await asyncio.gather(client.propose(buy(how)), client.query(ask(how)), return_exceptions=True)]
-
-    def at_both(address: str, how: str) -> list[Any]:
-        with blocking.ApplicationClient(application, [address], timeout=60) as client:
-            errors = [refusal_of(partial(client.propose, buy(how))), refusal_of(partial(client.query, ask(how)))]
-        return errors + asyncio.run(with_asyncio(address, how))
-
-    with served(SHOP if application is SHOP else zc.Application(application)) as address:
-        for error in at_both(address, "inherited"):
-            assert_is_like(error, ERRORS["inherited"]())
-        for error in at_both(address, "derived"):
-            assert (type(error), error.reason) == (zc.DomainError, "ClosedToday")
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("refusals", [SoldOut, None])
 def test_refusal_is_the_same_in_json_whether_or_not_it_is_declared(refusals: Any) -> None:
@@ -525,11 +309,6 @@ def test_class_with_the_same_name_in_another_application_does_not_matter() -> No
     other = zc.declare_raft_types(refusals=Orders.Closed)
     assert type(other.own_refusal(zc.DomainError("Closed"))) is Orders.Closed
     assert type(SHOP.types.own_refusal(zc.DomainError("Closed"))) is Closed
-
-
-def test_base_does_not_get_the_refusals_of_its_subclass() -> None:
-    problem = zc.Application(Counter).types.problem_of_refusal(TooMany(1))
-    assert problem.endswith("give the class Counter the keyword refusals=Closed | SoldOut | TooMany")
 
 
 def test_refusal_of_a_check_does_not_become_the_result_of_a_command() -> None:
@@ -620,10 +399,6 @@ def changed_fee() -> WithFee:
     fee = WithFee(100)
     vars(fee)["tip"] = 5
     return fee
-
-
-class Seat(NamedTuple):
-    row: int
 
 
 def as_it_arrives(refusal: zc.DomainError) -> Any:
@@ -731,82 +506,6 @@ def test_field_message_without_a_default_gets_the_message_that_0_9_0_sends() -> 
 def test_field_that_0_9_0_sends_in_another_form_makes_the_refusal_plain(kind: Any, details: Any) -> None:
     error = zc.DomainError("Odd", "", details)
     assert zc.declare_raft_types(refusals=with_field(kind)).own_refusal(error) is error
-
-
-class InheritedConstructor(OwnConstructor):
-    pass
-
-
-class OwnNew(zc.DomainError):
-    def __new__(cls, item: str) -> Self:
-        return super().__new__(cls, item)
-
-
-@dataclass
-class OwnReason(zc.DomainError):
-    item: str
-    reason = "sold_out"
-
-
-class OnlyReason(zc.DomainError):
-    reason = "sold_out"
-
-
-class InheritedReason(OnlyReason):
-    pass
-
-
-@dataclass
-class OwnDetails(zc.DomainError):
-    item: str
-    details = {"shop": 1}
-
-
-def with_field(kind: object, name: str = "value") -> type:
-    return make_dataclass("Odd", [(name, kind)], bases=(zc.DomainError,))
-
-
-def declare_for_a_class(refusals: Any) -> None:
-    @dataclass
-    class Kiosk(replicated.Replicated, refusals=refusals):
-        @replicated.command
-        def buy(self) -> None:
-            pass
-
-    zc.Application(Kiosk)
-
-
-@pytest.mark.parametrize("declare", [shop, declare_for_a_class])
-@pytest.mark.parametrize(
-    ("refusals", "text"),
-    [
-        (OwnConstructor, "OwnConstructor has its own __init__.* make the class a @dataclass"),
-        (InheritedConstructor, "InheritedConstructor has its own __init__"),
-        (OwnNew, "OwnNew has its own __new__"),
-        (Closed | Orders.Closed, r"test_refusals.Closed and \S+Orders.Closed have the same name"),
-        (with_field(list[IPv4Address]), "Odd.value: IPv4Address has no conversion"),
-        (with_field(frozenset[Offer]), "cannot be an item of a set"),
-        (with_field(list[dict[tuple[int, Seat], int]]), "or the key of a dict"),
-        (with_field(int, "code"), "Odd.code: every DomainError has this attribute"),
-        (with_field(str, "advice"), "Odd.advice: every DomainError has this attribute"),
-        (with_field(str, "reason"), "Odd.reason: every DomainError has this attribute"),
-        (with_field(dict[str, int], "details"), "Odd.details: every DomainError has this attribute"),
-        (attrs.make_class("Odd", ["args"], (zc.DomainError,)), "Odd.args: every DomainError has this attribute"),
-        (with_field(str | None, "message"), "Odd.message is the message of the refusal"),
-        (OwnReason, "OwnReason has the class attribute reason"),
-        (OnlyReason, "OnlyReason has the class attribute reason"),
-        (InheritedReason, "InheritedReason has the class attribute reason"),
-        (OwnDetails, "OwnDetails has the class attribute details"),
-        (with_field("Missing"), "Odd has no conversion: name 'Missing' is not defined"),
-        ([Closed, SoldOut], r"as in refusals=SoldOut \| Closed, not a list"),
-        (Closed | KeyError, "not KeyError"),
-        (zc.DomainError, "not DomainError"),
-        (CommandRefused, "not CommandRefused"),
-    ],
-)
-def test_refusal_that_could_not_arrive_is_refused_at_its_declaration(declare: Any, refusals: Any, text: str) -> None:
-    with pytest.raises(TypeError, match=text):
-        declare(refusals)
 
 
 @pytest.mark.parametrize("result", [list[int | Explained], dict[str, tuple[Explained, ...]]])

@@ -14,13 +14,12 @@ import pytest
 
 import zlayer_consensus as zc
 from tests.kits.real_nodes.served_node import served
+from tests.kits.web.json_posts import post
 from zlayer_consensus import blocking
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.testing import Cluster
-
-from .test_clients import post
 
 HUGE = 10**5000
 

@@ -13,8 +13,10 @@ from twisted.web.iweb import IAgent
 from twisted.web.resource import Resource
 from zope.interface import implementer
 
+from tests.kits.applications.keys import KEYS
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import PLAIN, client_resource
+from tests.kits.web.keys_clients import KeysClient
 from zlayer_consensus import Application
 from zlayer_consensus.client import ClusterClient
 from zlayer_consensus.daemon._api._web._errors import ErrorResponses
@@ -150,3 +152,11 @@ class ClientTestCase(SynchronousTestCase):
 
     def addresses(self) -> list[str]:
         return [address for address, _ in self.cluster.requests]
+
+
+class KeysClientTestCase(ClientTestCase):
+    application = KEYS
+    client: KeysClient
+
+    def make(self, *addresses: str, **options: Any) -> KeysClient:
+        return KeysClient(self.clock, addresses, agent=self.cluster, **options)
