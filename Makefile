@@ -126,8 +126,6 @@ check: venv ## Run the checks beside the tests: lint, types, the manual, and som
 # How long the torture lasts, and what it does: make acceptance SECONDS=600 SEED=7
 SECONDS ?= 120
 SEED ?= 1
-# The size of the large database. Its run takes 25 times as much disk.
-GIGABYTES ?= 2
 
 acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and see that nothing is lost
 	@$(BIN)/python -m tests.acceptance.responses --seed $(SEED)
@@ -137,20 +135,15 @@ acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and s
 	@$(BIN)/python -m tests.acceptance.catch_up --entries 50000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.interrupted_transfer --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.full_disks --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.memory --rounds 20 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.large_log
-	@$(BIN)/python -m tests.acceptance.migration
-	@$(BIN)/python -m tests.acceptance.large_database --gigabytes $(GIGABYTES)
 	@$(BIN)/python -m tests.acceptance.large_state
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.torture --churn --driver blocking --transport quic --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
-	@$(BIN)/python -m tests.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)
 
 FUZZ := tests.fuzz
 

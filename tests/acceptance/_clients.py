@@ -6,29 +6,25 @@ import time
 from collections.abc import Collection
 from hashlib import sha256
 from typing import TYPE_CHECKING
-from urllib.parse import quote
 
 import attrs
 
+from tests.kits.applications.keys import Entry
 from tests.kits.system import ClusterFailed
 
-from ._http import NoResponse, Response
+from ._http import NoResponse, Request, Response
+from ._keys import JSON
 from ._monitor import Violation
 
 if TYPE_CHECKING:
     from ._harness import Harness
 
-__all__ = ["RETRYABLE", "Client", "Register", "content", "key_path", "number_in"]
+__all__ = ["RETRYABLE", "Client", "Register", "content", "number_in"]
 
 # Statuses after which a retry of the same write in the same session may succeed.
 RETRYABLE = frozenset({421, 429, 502, 503, 504})
 # Seconds within which a write must be acknowledged, including retries.
 _DEADLINE = 180.0
-
-
-def key_path(key: str) -> str:
-    """Return the URL path of a key."""
-    return "/v1/kv/" + quote(key, safe="")
 
 
 def content(key: str, number: int, size: int = 100) -> bytes:
@@ -58,26 +54,30 @@ class Register:
         """The lowest number that a linearizable read may return if it starts now."""
         return max(self.acknowledged, self.seen)
 
-    def check_read(self, number: int, version: int, value: bytes, floor: int, where: str) -> None:
+    def check_read(self, found: Entry | None, floor: int, where: str) -> None:
         """Check the result of a linearizable read. ``floor`` is the value of :attr:`floor` when the read started.
 
         :raises Violation: if the result is stale or was never written.
         """
+        number = number_in(found.value) if found else 0
         if number < floor:
             raise Violation(f"{where}: {self.key} is {number}, when {floor} had been acknowledged or seen before")
-        self.check_stale_read(number, version, value, where)
+        self.check_stale_read(found, where)
         self.seen = max(self.seen, number)
 
-    def check_stale_read(self, number: int, version: int, value: bytes, where: str) -> None:
+    def check_stale_read(self, found: Entry | None, where: str) -> None:
         """Check the result of a read that is allowed to be stale.
 
         :raises Violation: if the key never had this value and version.
         """
+        if found is None:
+            return
+        number, version, value = number_in(found.value), found.version, found.value
         if number > self.issued:
             raise Violation(f"{where}: {self.key} is {number}, but {self.issued} is the last that was sent")
         if version != number:
             raise Violation(f"{where}: {self.key} was set {version} times to get to {number}")
-        if number and value != content(self.key, number, len(value)):
+        if value != content(self.key, number, len(value)):
             raise Violation(f"{where}: {self.key} has a value that was never written: {value[:80]!r}")
 
 
@@ -106,34 +106,28 @@ class Client:
 
     async def open(self) -> None:
         """Open the session."""
-        response = await self.request_with_retries("POST", "/v1/sessions", b"{}", {"Content-Type": "application/json"})
+        response = await self.request_with_retries(Request("POST", "/v1/sessions", b"{}", JSON))
         self._session = response.value["session"]
 
     def headers(self) -> dict[str, str]:
         """Return the session headers for the current write."""
         return {"X-ZLayer-Session": str(self._session), "X-ZLayer-Sequence": str(self.sequence)}
 
-    async def write(self, method: str, path: str, body: bytes, **headers: str) -> Response:
+    async def write(self, request: Request) -> Response:
         """Execute a write exactly once, retrying at any node as often as necessary."""
         self.sequence += 1
-        return await self.request_with_retries(method, path, body, {**headers, **self.headers()})
+        return await self.request_with_retries(request.with_headers(self.headers()))
 
     async def put(self, register: Register, size: int = 100) -> None:
         """Set a key to its next value."""
         number = register.issued = register.issued + 1
-        response = await self.write("PUT", key_path(register.key), content(register.key, number, size))
-        if response.value["version"] != number:
-            raise Violation(f"{register.key} was set to {number}, but its version is {response.value['version']}")
+        keys = self._harness.keys
+        response = await self.write(keys.put(register.key, content(register.key, number, size)))
+        if (version := keys.version_in(response)) != number:
+            raise Violation(f"{register.key} was set to {number}, but its version is {version}")
         register.acknowledged = number
 
-    async def request_with_retries(
-        self,
-        method: str,
-        path: str,
-        body: bytes | None,
-        headers: dict[str, str],
-        only: Collection[int] | None = None,
-    ) -> Response:
+    async def request_with_retries(self, request: Request, only: Collection[int] | None = None) -> Response:
         """Retry a request until it succeeds. A request that is not idempotent needs session headers.
 
         :param only: the nodes to try; by default all running nodes.
@@ -145,7 +139,7 @@ class Client:
             if nodes:
                 node_id = self._harness.random.choice(nodes)
                 try:
-                    response = await self._harness.http.call(node_id, method, path, body, headers, self._timeout)
+                    response = await self._harness.http.send(node_id, request, self._timeout)
                 except NoResponse as error:
                     problem = f"node {node_id}: {error}"
                 else:
@@ -153,11 +147,13 @@ class Client:
                         return response
                     problem = f"node {node_id}: {response.code} {response.body.decode(errors='replace').strip()}"
                     if response.code not in RETRYABLE:
-                        raise ClusterFailed(f"{method} {path} of session {self._session}: {problem}")
+                        raise ClusterFailed(f"{request.method} {request.path} of session {self._session}: {problem}")
             self._harness.check_running()
             self.retries += 1
             if time.monotonic() > end:
-                raise ClusterFailed(f"{method} {path} did not succeed within {_DEADLINE:g} s: {problem}")
+                raise ClusterFailed(
+                    f"{request.method} {request.path} did not succeed within {_DEADLINE:g} s: {problem}"
+                )
             await self._harness.sleep(0.05)
 
     async def read(self, register: Register, node_id: int) -> None:
@@ -180,21 +176,17 @@ class Client:
 
         :raises NoResponse: if the node does not respond.
         """
-        floor = register.floor
-        response = await self._harness.http.call(node_id, "GET", key_path(register.key) + query, timeout=timeout)
-        where = f"node {node_id}, GET{query}"
-        if response.code == 200:
-            version = int(response.headers["x-zlayer-version"])
-        elif response.code == 404:
-            version = 0
-        elif response.code in RETRYABLE - {504}:
+        keys, floor = self._harness.keys, register.floor
+        response = await self._harness.http.send(node_id, keys.get(register.key, query), timeout)
+        where = f"node {node_id}, get{query}"
+        if response.code in RETRYABLE - {504}:
             self.refusal = f"{response.code} {response.error}"
             return False
-        else:
+        if not keys.is_result(response):
             raise ClusterFailed(f"{where}: {register.key}: {response.code} {response.body.decode(errors='replace')}")
-        value = response.body if version else b"0"
+        found = keys.entry_in(response, register.key)
         if "stale" in query:
-            register.check_stale_read(number_in(value), version, value, where)
+            register.check_stale_read(found, where)
         else:
-            register.check_read(number_in(value), version, value, floor, where)
+            register.check_read(found, floor, where)
         return True

@@ -18,6 +18,7 @@ from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import ClusterFailed
 
 from ._http import HttpClient, NoResponse
+from ._keys import Keys
 from ._monitor import StatusMonitor
 from ._program import run_with_cluster
 
@@ -39,15 +40,19 @@ class Harness:
     :param cluster: a cluster whose nodes have not been started.
     :param seed: the seed for all of the scenario's random choices.
     :param report: called with each progress message.
+    :param keys: the requests for the cluster's application, if the scenario uses keys.
     """
 
-    def __init__(self, cluster: LocalCluster, reactor: Any, seed: int, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, cluster: LocalCluster, reactor: Any, seed: int, report: Callable[[str], None], keys: Keys
+    ) -> None:
+        self.keys = keys
         self.cluster = cluster
         self.reactor = reactor
         self.random = Random(seed)
         self.report = report
         self.http = HttpClient(self.cluster, reactor)
-        self.monitor = StatusMonitor(self.http, self.cluster)
+        self.monitor = StatusMonitor(self.http, self.cluster, keys)
         self.paused: set[int] = set()
         """The nodes that are suspended by SIGSTOP."""
         self._down: set[int] = set()
@@ -168,8 +173,8 @@ class Harness:
             for node_id in self.running if nodes is None else nodes:
                 try:
                     status = await self.monitor.status(node_id)
-                    store = status["application_status"].get("store")
-                    found[node_id] = (status["last_applied"], store["digest"]) if store else (-node_id, "replaced")
+                    contents = self.keys.contents(status)
+                    found[node_id] = (status["last_applied"], contents.digest) if contents else (-node_id, "replaced")
                 except NoResponse as error:
                     found[node_id] = (-node_id, str(error))
             if len({index for index, _ in found.values()}) == 1:
@@ -181,15 +186,16 @@ class Harness:
             raise ClusterFailed(f"the nodes' contents differ: {found}")
         return next(iter(found.values()))
 
-    def check_logs(self, besides: Collection[int] = ()) -> None:
+    def check_logs(self, besides: Collection[int] = (), bug: str = "") -> None:
         """Check that no node has logged a traceback, and that only those in ``besides`` have critical messages.
 
+        :param bug: a text in the line before a traceback that is intended.
         :raises ClusterFailed: if one has.
         """
         for node in self.cluster.nodes.values():
             with open(node.log_path, encoding="utf-8", errors="replace") as file:
                 for number, (previous, line) in enumerate(pairwise(["", *file]), 1):
-                    is_intended = "a call of draw has failed with RecursionError" in previous  # see _timers.py
+                    is_intended = bool(bug) and bug in previous
                     bad = ("Traceback" in line and not is_intended) or "Unhandled" in line
                     if bad or ("#critical]" in line and node.node_id not in besides):
                         raise ClusterFailed(f"{node.log_path}:{number}: {line.strip()}")
@@ -217,20 +223,25 @@ def run_scenario(
     deadline: float,
     seed: int = 1,
     storage: Mapping[str, Any] = STORAGE,
-    application: str = "kv",
+    keys: Keys | None = None,
+    application: str = "",
     make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:
     """Run a scenario as a program, and return the exit code. The directories are kept after a failure.
 
     :param deadline: seconds after which the scenario fails.
+    :param keys: by default those of the state machine in ``_keys``.
+    :param application: by default that of ``keys``.
     """
     started = time.monotonic()
+    keys = keys or Keys()
+    application = application or keys.application
 
     def report(text: str) -> None:
         print(f"[{time.monotonic() - started:7.2f}] {text}", flush=True)
 
     async def run(cluster: LocalCluster, reactor: Any) -> None:
-        harness = Harness(cluster, reactor, seed, report)
+        harness = Harness(cluster, reactor, seed, report, keys)
         try:
             await scenario(harness)
         except Exception as error:

@@ -17,11 +17,24 @@ from twisted.python.failure import Failure
 
 from tests.kits.real_nodes.local_cluster import LocalCluster
 
-__all__ = ["HttpClient", "NoResponse", "Response"]
+__all__ = ["HttpClient", "NoResponse", "Request", "Response"]
 
 
 class NoResponse(Exception):
     """No response arrived. The request may or may not have been executed."""
+
+
+class Request(NamedTuple):
+    """What a client sends."""
+
+    method: str
+    path: str
+    body: bytes | None = None
+    headers: Mapping[str, str] = {}
+
+    def with_headers(self, headers: Mapping[str, str]) -> Request:
+        """Return the request with further headers."""
+        return self._replace(headers={**self.headers, **headers})
 
 
 class Response(NamedTuple):
@@ -131,6 +144,10 @@ class HttpClient:
         if connection.usable:
             self._idle.setdefault(node_id, []).append(connection)
         return response
+
+    async def send(self, node_id: int, request: Request, timeout: float = 10.0) -> Response:
+        """Like :meth:`call`, for a request that is prepared."""
+        return await self.call(node_id, *request, timeout=timeout)
 
     async def post(self, node_id: int, path: str, value: Any, timeout: float = 10.0, **headers: str) -> Response:
         """Send JSON."""

@@ -1,40 +1,27 @@
-"""A list of items as an application of each kind, and a client that appends to it and reads it all the time.
+"""A list of items as a state machine, with and without a migration, and a client for it.
 
-The nodes of a class also run a program that makes bursts of calls.
 Several versions of the package run a copy of this file and of the modules ``_ledger_*``, so it imports nothing else
 from ``tests``.
 """
 
 from __future__ import annotations
 
-import itertools
-import json
 import os
 import sys
-import time
-from collections import deque
-from dataclasses import dataclass, field
-from functools import partial
 from importlib import import_module
 from ipaddress import IPv4Address
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
-
-from twisted.internet.defer import Deferred, gatherResults
-from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from zlayer_consensus import blocking
-from zlayer_consensus.contrib import kv, replicated
-from zlayer_consensus.contrib.kv import blocking as kv_blocking
-from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-from zlayer_consensus.errors import ConsensusError
 
 if TYPE_CHECKING or __package__:
     from . import _ledger_machine
+    from ._ledger_client import keep_calling
     from ._ledger_models import Entry
 else:  # this is the copy
     import _ledger_machine
+    from _ledger_client import keep_calling
     from _ledger_models import Entry
 
 FORMER = "LEDGER_RUNS_FORMER"
@@ -45,121 +32,19 @@ if FORMER in os.environ:
 else:
     _ledger_migration = import_module(_ledger_machine.__name__.replace("machine", "migration"))
 
-BURSTS = "bursts"
-"""While this file exists beside the module, each node that has a file ``bursts-ID`` makes bursts of calls. After each
-burst, it adds a digit to its file: the number of those that are still open."""
-_BURST, _OPEN_BURSTS = 300, 2
-
-
-def _check(item: str) -> None:
-    if item.endswith("!"):
-        raise zc.DomainError("refused")
-
-
-@dataclass
-class Fields(replicated.Replicated):
-    appended: list[Entry] = field(default_factory=list)
-    counts: dict[int, int] = field(default_factory=dict)
-
-    @replicated.command
-    def count(self, caller: int) -> int:
-        self.counts[caller] = self.counts.get(caller, 0) + 1
-        return self.counts[caller]
-
-    @replicated.command
-    def append(self, entry: Entry) -> None:
-        self.appended.append(entry)
-        _check(entry.item)
-
-    @replicated.query
-    def items(self, limit: int) -> tuple[int, list[str]]:
-        return len(self.appended), [each.item for each in self.appended[:limit]]
-
-
-class Database(ReplicatedDatabase):
-    migrations = {1: "CREATE TABLE items (item TEXT)", 2: "CREATE TABLE counts (caller INTEGER PRIMARY KEY, n INT)"}
-
-    @replicated.command
-    def count(self, caller: int) -> int:
-        sql = "INSERT INTO counts VALUES (?, 1) ON CONFLICT DO UPDATE SET n = n + 1 RETURNING n"
-        return int(self.db.execute(sql, [caller]).fetchone()[0])
-
-    @replicated.command
-    def append(self, entry: Entry) -> None:
-        self.db.execute("INSERT INTO items VALUES (?)", [entry.item])
-        _check(entry.item)
-
-    @replicated.query
-    def items(self, limit: int) -> tuple[int, list[str]]:
-        [(count,)] = self.db.execute("SELECT count(*) FROM items")
-        return count, [item for (item,) in self.db.execute("SELECT item FROM items LIMIT ?", [limit])]
-
-
-def _burst(kind: type[Fields | Database], node: Any) -> Deferred[list[int]]:
-    calls = []
-    for number in range(_BURST):
-        calls.append(node.propose(kind.count(os.getpid()), timeout=120))
-        # A new leader refuses the ordered calls in its first batch at once. This one makes it wait for the takeover.
-        if number % 50 == 0:
-            node.propose(kind.count(0), timeout=120, retry=False).addErrback(lambda each: each.trap(ConsensusError))
-    return gatherResults(calls, consumeErrors=True)
-
-
-async def _make_bursts(kind: type[Fields | Database], node: Any) -> None:
-    """Check that each call takes effect once, and in its order. An exception stops the node.
-
-    The bursts overlap, so that an entry which drops replies is often on its way to the leader.
-    """
-    switch = Path(__file__).with_name(BURSTS)
-    own, bursts, done = switch.with_name(f"{BURSTS}-{node.node_id}"), deque[Any](), 0
-    while True:
-        while switch.exists() and own.exists() and len(bursts) < _OPEN_BURSTS:
-            bursts.append(_burst(kind, node))
-        if not bursts:
-            await deferLater(node.clock, 0.05)
-            continue
-        results = await bursts.popleft()
-        assert results == list(range(done + 1, done + _BURST + 1)), f"after {done} calls, a burst has got {results}"
-        done += _BURST
-        with own.open("a") as file:
-            file.write(str(len(bursts)))
-
-
-fields = zc.Application(Fields, main=partial(_make_bursts, Fields))
-database = zc.Application(Database, main=partial(_make_bursts, Database))
 machine = _ledger_machine.application
 migration = _ledger_migration.application
-KINDS = {
-    "store": "kv",
-    "machine": "ledger:machine",
-    "migration": "ledger:migration",
-    "fields": "ledger:fields",
-    "sqlite": "ledger:database",
-}
+KINDS = {"machine": "ledger:machine", "migration": "ledger:migration"}
 
 
 class Ledger:
     """A blocking client for any of the ``KINDS``. The cluster refuses an item that ends with ``!``."""
 
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
-        self._class: Any = {"fields": Fields, "sqlite": Database}.get(kind)
         self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
-        self._kind = kind
-        self.client: Any = (
-            kv_blocking.KeyValueClient(addresses, discover=discover)
-            if kind == "store"
-            else blocking.ApplicationClient(self._class or self._module.application, addresses, discover=discover)
-        )
+        self.client: Any = blocking.ApplicationClient(self._module.application, addresses, discover=discover)
 
     def append(self, item: str, timeout: float | None) -> None:
-        if self._kind == "store":
-            self.client.put(item, "", lease=404 if item.endswith("!") else 0, timeout=timeout)
-        elif self._class:
-            self.client.propose(self._class.append(Entry(item=item)), timeout=timeout)
-        else:
-            self._append_to_machine(item, timeout)
-
-    def _append_to_machine(self, item: str, timeout: float | None) -> None:
         """Check that the values of the call, of its result and of its refusal arrive."""
         entry = Entry(item=item, note="")
         source = IPv4Address("192.0.2.7")
@@ -174,34 +59,13 @@ class Ledger:
 
     def items(self, limit: int) -> tuple[int, list[str]]:
         """Return the number of items, and the first of them, each as often as it was appended."""
-        if self._kind == "store":
-            found = self.client.execute(kv.Range("item", kv.prefix_end(b"item"), limit))
-            return found.count, [each.key.decode() for each in found.kvs for _ in range(each.version)]
-        count, items = self.client.query(self._class.items(limit) if self._class else self._module.Items(limit))
+        count, items = self.client.query(self._module.Items(limit))
         return count, items
 
 
 def main(kind: str, name: str, *addresses: str) -> None:
-    """Print where the package is, and then a line for each write and the read after it, until killed."""
-    print(json.dumps(zc.__file__), flush=True)
     ledger = Ledger(kind, list(addresses))
-    for number in itertools.count():
-        item, outcome = f"item-{name}-{number}{'!' * (number % 10 == 9)}", "acknowledged"
-        is_hurried = number % 10 == 4  # so that some time out; all others have to get their outcome
-        usual = 60 if Path(__file__).with_name(BURSTS).exists() else None  # bursts can overload a busy machine
-        try:
-            ledger.append(item, timeout=0.005 if is_hurried else usual)
-        except zc.DomainError:
-            outcome = "failed"
-        except ConsensusError as error:
-            if not is_hurried:
-                raise
-            outcome = "unknown" if error.may_have_happened else "failed"
-        assert is_hurried or (outcome == "failed") == item.endswith("!"), f"the write of {item} is {outcome}"
-        written_at = time.monotonic()
-        size, _ = ledger.items(limit=1)
-        print(json.dumps([item, outcome, written_at, size, time.monotonic()]), flush=True)
-        time.sleep(0.05)
+    keep_calling(ledger.append, lambda: ledger.items(limit=1)[0], name)
 
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import ClusterFailed
 
 from ._http import HttpClient, NoResponse
+from ._keys import Keys
 
 __all__ = ["StatusMonitor", "Violation"]
 
@@ -19,7 +20,8 @@ class Violation(ClusterFailed):
 class StatusMonitor:
     """Fetches the statuses of nodes, and checks that they do not contradict each other."""
 
-    def __init__(self, http: HttpClient, cluster: LocalCluster) -> None:
+    def __init__(self, http: HttpClient, cluster: LocalCluster, keys: Keys) -> None:
+        self._keys = keys
         self._http = http
         self._cluster = cluster
         self._leaders: dict[int, int] = {}
@@ -60,10 +62,9 @@ class StatusMonitor:
             raise Violation(
                 f"node {node_id}: {status['last_applied']} applied, {status['commit_index']} committed, {status}"
             )
-        digest = status["application_status"].get("store", {}).get("digest")
-        if digest is not None:  # None while a snapshot is being installed
-            owner, value = self._digests.setdefault(status["last_applied"], (node_id, digest))
-            if value != digest:
+        if contents := self._keys.contents(status):
+            owner, value = self._digests.setdefault(status["last_applied"], (node_id, contents.digest))
+            if value != contents.digest:
                 raise Violation(
                     f"at index {status['last_applied']} nodes {owner} and {node_id} have different contents"
                 )

@@ -26,7 +26,7 @@ def run_with_cluster(
     *,
     raft: Mapping[str, Any] | None = None,
     storage: Mapping[str, Any] | None = None,
-    application: str = "kv",
+    application: str,
     deadline: float | None = None,
     make_cluster: Callable[..., LocalCluster] = LocalCluster,
 ) -> int:

@@ -20,24 +20,25 @@ import urllib.request
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import yaml
 
 from ._kubernetes import Kubernetes
 from ._machines import SOURCE, WAIT_TIMEOUT, Image, Machine, expect, kill_machines, private_network, until
 
+_T = TypeVar("_T")
+
 DEPLOY = SOURCE / "docs" / "deploy"
 USER = 10001
-MIGRATION = """
-def add_a_thousand(data):
-    data["count"] += 1000
-
-
-@dataclass
-class Counter(replicated.Replicated):
-    migrations = {"thousand": add_a_thousand}
+EXAMPLES = SOURCE / "examples" / "toolkit"
+APPLICATION = "stock_v2:application"
+CONTAINERFILE = f"""FROM zconsensus
+COPY examples/toolkit/stock_v2.py /srv/application/
+ENV PYTHONPATH=/srv/application
+ENV ZCONSENSUS_NODE__APPLICATION={APPLICATION}
 """
-"""The start of the class in the second release of the web server."""
+"""An image with an application, as the manual builds it."""
 
 
 def zconsensus(*arguments: str) -> str:
@@ -51,7 +52,8 @@ def systemd(image: Image) -> None:
     image.run("/usr/sbin/userdel zconsensus && rm -r /var/lib/zconsensus")
     machine = Machine(image, "node-1", 1)
     until(lambda: machine.run("systemctl", "is-active", "multi-user.target"))
-    printed = zconsensus("init", "cluster", "--application", "kv", "node-1=10.0.0.1")
+    printed = zconsensus("init", "cluster", "--application", APPLICATION, "node-1=10.0.0.1")
+    shutil.copy(EXAMPLES / "stock_v2.py", "cluster/node-1")
     steps = [line for line in printed.splitlines() if line.startswith("  ")]
     commands = "\n".join(steps[:-2])
     print(commands, flush=True)
@@ -62,10 +64,13 @@ def systemd(image: Image) -> None:
     config = ("--config", "cluster/node-1/node.toml")
     zconsensus(*shlex.split(steps[-2])[1:])
     until(lambda: zconsensus("status", *config))
-    zconsensus("kv", "put", "greeting", "hello", *config)
+    zconsensus("propose", "Add", '{"item": "apple", "count": 3}', *config)
+
+    def has_apples() -> None:
+        expect(zconsensus("query", "Count", '{"item": "apple"}', *config), "3\n")
 
     machine.run("systemctl", "kill", "--signal=KILL", "zconsensus")
-    until(lambda: expect(zconsensus("kv", "get", "greeting", *config), "hello"))
+    until(has_apples)
 
     before = ssl.get_server_certificate(("10.0.0.1", 8001))
     zconsensus("certs", "cluster", "node-1")
@@ -78,7 +83,7 @@ def systemd(image: Image) -> None:
     machine.run("systemctl", "reboot")
     machine.wait()
     machine = Machine(image, "node-1", 1)
-    until(lambda: expect(zconsensus("kv", "get", "greeting", *config), "hello"))
+    until(has_apples)
     until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
@@ -89,7 +94,7 @@ def systemd(image: Image) -> None:
 def compose(image: Image) -> None:
     """The services of Compose, each with the files that ``zconsensus init`` makes for it."""
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
-    printed = zconsensus("init", "cluster", "--application", "kv", "--compose", *services, "--token", "shop")
+    printed = zconsensus("init", "cluster", "--application", APPLICATION, "--compose", *services, "--token", "shop")
     chown, _, bootstrap, status = (shlex.split(line) for line in printed.splitlines() if line.startswith("  "))
     subprocess.run(chown[1:], check=True)
     machines = {}
@@ -112,11 +117,10 @@ def compose(image: Image) -> None:
         expect(machine.wait(), 0)
 
 
-def kubernetes(image: Image) -> None:
+def kubernetes(site: Site) -> None:
     """A web server with an embedded node in the pods of the StatefulSet, through the steps of the manual."""
-    site = Site(Kubernetes(image))
     first_start(site)
-    deploy_a_migration(site, image.root / "srv" / "site" / "fastapi_counter.py")
+    site.deploy_a_migration()
     grow(site)
     shrink(site)
     grow(site)
@@ -126,16 +130,21 @@ def kubernetes(image: Image) -> None:
 
 
 class Site:
-    """The counter of ``examples/contrib/embedded/fastapi_counter.py`` in all pods."""
+    """The stock of ``examples/toolkit/fastapi_stock.py`` in all pods. A subclass can run another counter."""
 
-    def __init__(self, cluster: Kubernetes) -> None:
-        self.cluster = cluster
+    path = "/apple/1"
+    """Where a POST adds one."""
+    migrated_application = "stock_v3:application"
+
+    def __init__(self, image: Image) -> None:
+        self.image = image
+        self.cluster = Kubernetes(image)
         self.least = self.most = 0
         """The count is between these. They differ by the additions whose outcome is unknown."""
 
-    def request(self, pod: str, method: str) -> int:
-        """Return the count in the response of a pod."""
-        request = urllib.request.Request(f"http://{self.cluster.pods[pod].address}:9000/", method=method)
+    def request(self, pod: str) -> int:
+        """Ask a pod to add one, and return the count in its response."""
+        request = urllib.request.Request(f"http://{self.cluster.pods[pod].address}:9000{self.path}", method="POST")
         with urllib.request.urlopen(request, timeout=WAIT_TIMEOUT) as response:
             return int(response.read())
 
@@ -144,7 +153,7 @@ class Site:
 
         def attempt() -> int:
             self.most += 1
-            return self.request(pod, "POST")
+            return self.request(pod)
 
         count = until(attempt)
         if not self.least < count <= self.most:
@@ -163,6 +172,33 @@ class Site:
         until(lambda: expect(roles(), ["voter"] * voters))
         for pod in self.cluster.pods:
             self.add(pod)
+
+    def roll_out(self) -> None:
+        """Roll out a new image as a StatefulSet does. The other pods go on serving."""
+        for pod, old in reversed(list(self.cluster.pods.items())):
+            self.cluster.restart(pod)
+            expect(old.wait(), 0)
+            self.cluster.wait_for("readinessProbe")
+            self.add("zconsensus-0")
+        self.check(voters=3)
+
+    def deploy_a_migration(self) -> None:
+        """Deploy version 3 of the stock. Every pod converts its state, and keeps the count."""
+        modules = self.image.root / "srv" / "site"
+        for directory in (modules, Path.cwd()):  # the second is for zconsensus restore
+            shutil.copy(EXAMPLES / "stock_v2.py", directory)
+            shutil.copy(EXAMPLES / "stock_v3.py", directory)
+        program = modules / "fastapi_stock.py"
+        program.write_text(edit(program.read_text("utf-8"), "from stock_v2 ", "from stock_v3 "), "utf-8")
+        self.image.environment["ZCONSENSUS_NODE__APPLICATION"] = self.migrated_application
+        self.roll_out()
+
+        def versions() -> list[int]:
+            statuses = [json.loads(fetch(pod, "/v1/status", "operator")) for pod in self.cluster.pods.values()]
+            return [each["applied_version"] for each in statuses]
+
+        until(lambda: expect(versions(), [3, 3, 3]))
+        self.check(voters=3)
 
 
 def manual(mark: str) -> str:
@@ -202,22 +238,6 @@ def first_start(site: Site) -> None:
     fetch(pod, "/metrics", "prometheus")
 
 
-def deploy_a_migration(site: Site, program: Path) -> None:
-    """Roll out a new image as a StatefulSet does. The migration runs once, and the other pods go on serving."""
-    text = edit(program.read_text(encoding="utf-8"), "\n@dataclass\nclass Counter(replicated.Replicated):\n", MIGRATION)
-    for path in (program, Path(program.name)):  # the second is for zconsensus restore
-        path.write_text(text, encoding="utf-8")
-    site.most += 1000
-    migrated = site.least + 1000
-    for pod, old in reversed(list(site.cluster.pods.items())):
-        site.cluster.restart(pod)
-        expect(old.wait(), 0)
-        site.cluster.wait_for("readinessProbe")
-        site.add("zconsensus-0")
-    site.check(voters=3)
-    expect(site.least > migrated, True)
-
-
 def grow(site: Site) -> None:
     """Add two pods. The second time, their names are those of removed members."""
     write_base(pods=5)
@@ -248,14 +268,14 @@ def lose_all_volumes(site: Site) -> None:
 
     cluster.lose_volumes(*cluster.pods)
     cluster.wait_for("livenessProbe")
-    until(lambda: expect(refusal(lambda: site.request("zconsensus-0", "POST")), 503))
+    until(lambda: expect(refusal(lambda: site.request("zconsensus-0")), 503))
     for pod in cluster.pods:
         expect(refusal(partial(cluster.probe, pod, "readinessProbe")), 503)
         expect(json.loads(fetch(cluster.pods[pod], "/v1/status", "operator"))["cluster_id"], "")
 
     steps = edit(manual("zconsensus restore"), "0 1 2", "0 1 2 3 4")
     more = (f"--member {n + 1}=zconsensus-{n}.members:7001,zconsensus-{n}.members:8001,zconsensus-{n}" for n in (3, 4))
-    steps = edit(steps, "--yes", f"--yes --application fastapi_counter:Counter {' '.join(more)}")
+    steps = edit(steps, "--yes", f"--yes --application {site.migrated_application} {' '.join(more)}")
     cluster.shell(edit(steps, "zconsensus-1 zconsensus-2", "zconsensus-1 zconsensus-2 zconsensus-3 zconsensus-4"))
     site.least, site.most = saved
     site.check(voters=5)
@@ -281,21 +301,30 @@ def fetch(machine: Machine, path: str, client: str) -> bytes:
         return bytes(response.read())
 
 
+def run(directory: str, scenario: Callable[[_T], None], subject: _T) -> None:
+    """Run a scenario in a new directory within another, and end its machines."""
+    print(f"\n--- {scenario.__doc__}", flush=True)
+    path_on_host = Path(directory, scenario.__name__)
+    path_on_host.mkdir()
+    os.chdir(path_on_host)
+    try:
+        scenario(subject)
+    finally:
+        kill_machines()
+
+
 def main() -> None:
-    """Make the image, then deploy clusters."""
+    """Make the images, then deploy clusters."""
     with tempfile.TemporaryDirectory() as directory:
         image = Image(Path(directory, "root"), DEPLOY / "Containerfile")
-        site = image.extended(DEPLOY / "contrib" / "Containerfile.fastapi")
+        containerfile = Path(directory, "Containerfile")
+        containerfile.write_text(CONTAINERFILE, encoding="utf-8")
+        stock = image.extended(containerfile)
+        site = image.extended(DEPLOY / "Containerfile.fastapi")
         private_network()
-        for scenario, used in ((compose, image), (kubernetes, site), (systemd, image)):
-            print(f"\n--- {scenario.__doc__}", flush=True)
-            path_on_host = Path(directory, scenario.__name__)
-            path_on_host.mkdir()
-            os.chdir(path_on_host)
-            try:
-                scenario(used)
-            finally:
-                kill_machines()
+        run(directory, compose, stock)
+        run(directory, kubernetes, Site(site))
+        run(directory, systemd, image)
 
 
 if __name__ == "__main__":

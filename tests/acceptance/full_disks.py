@@ -10,19 +10,19 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import subprocess
 import sys
 import time
-from collections.abc import Coroutine, Mapping
+from collections.abc import Coroutine
 from itertools import cycle
 from typing import Any
 
 from tests.kits.system import ClusterFailed
 
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
-from ._http import NoResponse, Response
+from ._http import NoResponse, Request, Response
+from ._keys import Keys
 from ._monitor import Violation
 
 __all__ = ["RAFT", "FullDisks", "SmallDisks", "main"]
@@ -105,12 +105,10 @@ class FullDisks:
         processes = [node.process for node in self._harness.cluster.nodes.values()]
         return [process.pid for process in processes if process is not None and process.poll() is None]
 
-    async def _call(
-        self, node_id: int, method: str, path: str, body: bytes = b"", headers: Mapping[str, str] | None = None
-    ) -> Response | None:
+    async def _call(self, node_id: int, request: Request) -> Response | None:
         self._harness.check_running()
         try:
-            return await self._harness.http.call(node_id, method, path, body, headers, timeout=20)
+            return await self._harness.http.send(node_id, request, timeout=20)
         except NoResponse:
             return None
 
@@ -148,7 +146,7 @@ class FullDisks:
     async def _put_one(self, key: str, node_id: int) -> int:
         """Put a new key, and return the response's status, or 0 if there is no response."""
         value = key.encode().ljust(_VALUE_BYTES, b".")
-        response = await self._call(node_id, "PUT", f"/v1/kv/{key}", value)
+        response = await self._call(node_id, self._harness.keys.put(key, value))
         if response is not None and response.code == 200:
             self._acknowledged[key] = value
         return 0 if response is None else response.code
@@ -165,31 +163,24 @@ class FullDisks:
                 key = keys[at]
                 node_id = harness.running[at % len(harness.running)]
                 end = time.monotonic() + WAIT_TIMEOUT
-                while (response := await self._call(node_id, "GET", f"/v1/kv/{key}")) is None or response.code >= 421:
+                request = harness.keys.get(key)
+                while (response := await self._call(node_id, request)) is None or response.code >= 421:
                     if response is not None and response.code == 421:
                         node_id = await harness.leader()
                     if time.monotonic() > end:
                         raise Violation(f"{when}: node {node_id} serves no reads: {response}")
                     await harness.sleep(0.2)
-                if response.code != 200 or response.body != self._acknowledged[key]:
+                found = harness.keys.entry_in(response, key) if response.code == 200 else None
+                if found is None or found.value != self._acknowledged[key]:
                     raise Violation(f"{when}: {key} was acknowledged, and node {node_id} says {response.code}")
 
         await run_concurrently(map(read, range(_WRITERS)))
 
-    async def _compact(self) -> None:
-        """Compact the history, which still holds the deleted values."""
-        node_id = await self._harness.leader()
-        revision = (await self._harness.monitor.status(node_id))["application_status"]["store"]["revision"]
-        body = json.dumps({"revision": revision}).encode()
-        response = await self._call(node_id, "POST", "/v3/kv/compaction", body, {"X-ZLayer-Errors": "native"})
-        if response is not None and response.code not in (200, 410, 421, 503, 504):
-            raise Violation(f"a compaction was refused: {response.code} {response.body!r}")
-
     async def _delete_oldest(self, count: int) -> None:
-        """Delete the oldest keys, and compact the history so that their space is freed."""
+        """Delete the oldest keys, and free their space."""
 
         async def delete(key: str, node_id: int) -> None:
-            response = await self._call(node_id, "DELETE", f"/v1/kv/{key}")
+            response = await self._call(node_id, self._harness.keys.delete(key))
             if response is not None and response.code == 507:
                 raise Violation(f"a deletion was refused for lack of space: {response.body!r}")
             del self._acknowledged[key]
@@ -197,7 +188,7 @@ class FullDisks:
         keys = list(self._acknowledged)[:count]
         for at in range(0, count, _WRITERS):
             await run_concurrently(map(delete, keys[at : at + _WRITERS], cycle(self._harness.running)))
-        await self._compact()
+        await self._harness.keys.release_space(self._harness)
         await self._harness.sleep(0.5)
 
     async def _delete(self) -> tuple[int, float]:
@@ -295,7 +286,7 @@ def _take_all(path: str) -> None:
                     file.write(bytes(size))
 
 
-def main() -> int:
+def main(keys: Keys | None = None) -> int:
     """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--megabytes", type=int, default=48, help="size of each node's file system")
@@ -305,7 +296,7 @@ def main() -> int:
     def scenario(harness: Harness) -> Coroutine[Any, Any, None]:
         return _on_small_disks(harness, options.megabytes << 20)
 
-    return run_scenario("full disks", scenario, raft=RAFT, seed=options.seed, deadline=1800)
+    return run_scenario("full disks", scenario, raft=RAFT, seed=options.seed, deadline=1800, keys=keys)
 
 
 async def _on_small_disks(harness: Harness, size: int) -> None:

@@ -19,7 +19,7 @@ from tests.kits.system import ClusterFailed
 
 from ._harness import WAIT_TIMEOUT, Harness, run_scenario
 from ._monitor import Violation
-from .snapshot_load import fill, settings, take_snapshot
+from ._snapshots import fill, settings, take_snapshot
 
 __all__ = ["RAFT", "InterruptedTransfer", "main"]
 

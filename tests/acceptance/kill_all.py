@@ -9,23 +9,24 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from base64 import b64decode
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from typing import Any
-from urllib.parse import quote
 
+from tests.kits.applications.keys import Entry
 from tests.kits.system import ClusterFailed
 
-from ._clients import RETRYABLE, Client, Register, number_in
+from ._clients import RETRYABLE, Client, Register
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._http import NoResponse
+from ._keys import Keys
 from ._monitor import Violation
 
 __all__ = ["RAFT", "KillAll", "main"]
 
 # Snapshots and purges happen between the kills, too.
 RAFT = {**SHORT_TIMEOUTS, "snapshot_logs_since_last": 500, "max_in_snapshot_log_to_keep": 100}
+_PAGE = 1000
 
 
 class KillAll:
@@ -59,9 +60,9 @@ class KillAll:
             await self._read_all(node_id)
         index, digest = await harness.wait_for_agreement()
         status = await harness.monitor.status(harness.running[0])
-        store = status["application_status"]["store"]
-        if store["revision"] != 1 + len(self._registers) or store["keys"] != len(self._registers):
-            raise Violation(f"{len(self._registers)} keys were written once each, but the store is {store}")
+        contents, written = harness.keys.contents(status), len(self._registers)
+        if contents != (digest, written, written):
+            raise Violation(f"{written} keys were written once each, but the state has {contents}")
         harness.check_logs()
         retries = sum(writer.retries for writer in self._writers)
         harness.report(f"{self._acknowledged} writes in {duration:.0f} s, {retries} retries; {digest} at index {index}")
@@ -104,44 +105,44 @@ class KillAll:
         """Read all keys linearizably from one node, and check them."""
         expected = {key for key, register in self._registers.items() if register.acknowledged}
         found: Counter[str] = Counter()
-        start: bytes | None = b""
-        while start is not None:
-            page = await self._page(node_id, start)
-            for kv in page["kvs"]:
-                key = b64decode(kv["key"]).decode()
+        start = ""
+        while page := await self._page(node_id, start):
+            for entry in page:
+                key = entry.key.decode()
                 register = self._registers.get(key)
                 if register is None:
                     raise Violation(f"node {node_id} has a key that nobody wrote: {key}")
-                value = b64decode(kv["value"])
-                register.check_read(number_in(value), kv["version"], value, 1, f"node {node_id}")
+                register.check_read(entry, 1, f"node {node_id}")
                 found[key] += 1
-            start = b64decode(page["next"]) if page["more"] else None
+            if len(page) < _PAGE:
+                break
+            start = key + "\0"
         missing = sorted(expected - set(found))
         if missing:
             raise Violation(f"node {node_id} lost {len(missing)} acknowledged writes, among them {missing[:5]}")
         if found and max(found.values()) > 1:
             raise Violation(f"node {node_id} lists {found.most_common(1)[0]} times")
 
-    async def _page(self, node_id: int, start: bytes) -> dict[str, Any]:
+    async def _page(self, node_id: int, start: str) -> Sequence[Entry]:
         end = time.monotonic() + WAIT_TIMEOUT
+        request = self._harness.keys.scan(start, _PAGE)
         while True:
-            path = f"/v1/kv?limit=1000&start={quote(start)}"
             try:
-                response = await self._harness.http.call(node_id, "GET", path, timeout=20)
+                response = await self._harness.http.send(node_id, request, timeout=20)
             except NoResponse as error:
                 problem = str(error)
             else:
                 if response.code == 200:
-                    return dict(response.value)
+                    return self._harness.keys.entries_in(response)
                 problem = f"{response.code} {response.body!r}"
                 if response.code not in RETRYABLE:
-                    raise ClusterFailed(f"node {node_id}, {path}: {problem}")
+                    raise ClusterFailed(f"node {node_id}, {request.path}: {problem}")
             if time.monotonic() > end:
-                raise ClusterFailed(f"node {node_id}, {path}: {problem}, for {WAIT_TIMEOUT:g} s")
+                raise ClusterFailed(f"node {node_id}, {request.path}: {problem}, for {WAIT_TIMEOUT:g} s")
             await self._harness.sleep(0.1)
 
 
-def main() -> int:
+def main(keys: Keys | None = None) -> int:
     """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=10)
@@ -154,7 +155,7 @@ def main() -> int:
         return KillAll(harness, options.rounds, options.writers, options.acks).run()
 
     deadline = 300 + 120 * options.rounds
-    return run_scenario("kill-all", scenario, raft=RAFT, seed=options.seed, deadline=deadline)
+    return run_scenario("kill-all", scenario, raft=RAFT, seed=options.seed, deadline=deadline, keys=keys)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A soak test: the memory of the nodes stays level while connections, watches, leases and members come and go.
+"""A soak test: the memory of the nodes stays level while connections, live queries and members come and go.
 
 ``python -m tests.acceptance.memory --rounds 100``
 """
@@ -6,56 +6,37 @@
 from __future__ import annotations
 
 import argparse
-import json
 import os
 import socket
 import ssl
 import subprocess
 import sys
-import time
 from contextlib import ExitStack
 from http.client import HTTPSConnection
 from typing import Any
 
-from h2.connection import H2Connection
-
-from tests.contrib.kits.kv.etcd_wire import b64
+from tests.kits.applications.keys import Delete, Get, Put
 from tests.kits.real_nodes.forked_cluster import ForkedCluster, ForkedNode
 from tests.kits.real_nodes.local_cluster import LocalNode
 from tests.kits.system import ClusterFailed
-from tests.kits.web.grpc import framed, request_headers
+from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.daemon._process import _gc
 
-from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_scenario
+from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
+from ._keys import APPLICATION, Keys
 from ._members import Members
 from ._monitor import Violation
 
-__all__ = ["RAFT", "FreezingCluster", "MemorySoak", "main"]
+__all__ = ["CONNECTIONS", "RAFT", "VALUE_BYTES", "FreezingCluster", "MemorySoak", "main"]
 
 RAFT = {**LONG_TIMEOUTS, "snapshot_logs_since_last": 200, "max_in_snapshot_log_to_keep": 20}
 GROWTH_MEGABYTES = 40
 """How much a node's peak may grow after the first round. Responses that are never read take 60 MB in each round."""
-_CONNECTIONS = 40
+CONNECTIONS = 40
 """The number of connections of each kind in one round."""
-_VALUE_BYTES = 1_500_000
-_LARGE = b"GET /v1/kv/large HTTP/1.1\r\nHost: localhost\r\n\r\n"
+VALUE_BYTES = 1_500_000
 _PAGE = b"GET /ui/uplot.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
 _EVENTS = b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
-
-
-def _grpc_calls() -> bytes:
-    """Return the start of an HTTP/2 connection with a watch, an unread response, an incomplete message and resets."""
-    client = H2Connection()
-    client.initiate_connection()
-    watch = ("Watch/Watch", framed(b"\n\x0c\n\x04key/\x12\x04key0"))
-    calls = [watch, ("KV/Range", framed(b"\n\x05large")), ("KV/Put", framed(bytes(_VALUE_BYTES))[:16_000])]
-    for number, (path, data) in enumerate([*calls, *[watch] * 10]):
-        stream_id = client.get_next_available_stream_id()
-        client.send_headers(stream_id, request_headers(f"/etcdserverpb.{path}"))
-        client.send_data(stream_id, data)
-        if number >= len(calls):
-            client.reset_stream(stream_id)
-    return client.data_to_send()
 
 
 class FreezingCluster(ForkedCluster):
@@ -71,6 +52,9 @@ def _freeze_often() -> None:
 
 class MemorySoak:
     """Clients use node 1, with TLS. Members are changed through the other two nodes."""
+
+    large_path = "/v1/keys/large"
+    """Where a large value is read."""
 
     def __init__(self, harness: Harness, rounds: int) -> None:
         self._harness = harness
@@ -107,27 +91,46 @@ class MemorySoak:
         self._harness.restart([1, 2, 3])
         await cluster.wait_ready([2, 3], timeout=WAIT_TIMEOUT)
         await self._harness.until(self._is_ready, "node 1 is ready")
-        self._call("kv/put", {"key": b64("large"), "value": b64(bytes(_VALUE_BYTES))})
+        put = self._harness.keys.put_as_body("large", bytes(VALUE_BYTES), "?timeout=60")
+        status, body = self._request(put.method, put.path, put.body)
+        if status != 200:
+            raise ClusterFailed(f"{put.path}: {status} {body!r}")
+
+    def _unread_requests(self) -> list[bytes]:
+        """Return what each kind of connection sends. None reads a response."""
+        large = f"GET {self.large_path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode()
+        return [large, _PAGE * 20, _EVENTS, large[:20]]
 
     async def _round(self) -> None:
-        started = time.monotonic()
         with ExitStack() as sockets:
-            for _ in range(_CONNECTIONS):
-                self._call("lease/grant", {"TTL": 2})
-            watch = json.dumps({"create_request": {"key": b64("key/"), "range_end": b64("key0")}}).encode()
-            head = b"POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(watch)
-            for request in (head + watch, _LARGE, _PAGE * 20, _EVENTS, _LARGE[:20], _grpc_calls()):
-                for _ in range(_CONNECTIONS):
+            for request in self._unread_requests():
+                for _ in range(CONNECTIONS):
                     sockets.enter_context(self._connect()).sendall(request)
-            for number in range(_CONNECTIONS):
-                lease = self._call("lease/grant", {"TTL": 600})["ID"]
-                self._call("kv/put", {"key": b64(f"key/{number}"), "lease": lease})
-                self._call("lease/revoke", {"ID": lease})
+            await self._use_application()
             await self._members.shrink(await self._members.grow())
-        while self._call("lease/leases", {}).get("leases"):
-            if time.monotonic() > started + 5 * WAIT_TIMEOUT:
-                raise ClusterFailed("the leases do not expire")
-            await self._harness.sleep(0.2)
+
+    async def _use_application(self) -> None:
+        """Let clients with sessions come and go at the other nodes, each with live queries of a large value."""
+        harness = self._harness
+        addresses = [harness.cluster.nodes[node_id].client_address for node_id in (2, 3)]
+        for number in range(CONNECTIONS):
+            client = ApplicationClient(harness.reactor, APPLICATION, addresses, discover=False, timeout=WAIT_TIMEOUT)
+            try:
+                await self._use_client(client, b"key/%d" % number)
+            finally:
+                await client.close()
+
+    async def _use_client(self, client: ApplicationClient[Any, Any], key: bytes) -> None:
+        async def wait_for(wanted: bytes) -> None:
+            async for entry in client.watch(Get(wanted)):
+                if entry is not None:
+                    return
+
+        async def put() -> None:
+            await client.propose(Put(key, b""))
+
+        await run_concurrently([wait_for(b"large"), wait_for(key), put()])
+        await client.propose(Delete(key))
 
     def _connect(self) -> socket.socket:
         """Open a connection that takes little data unless it is read."""
@@ -155,12 +158,6 @@ class MemorySoak:
         except OSError:
             return False
 
-    def _call(self, path: str, value: Any) -> Any:
-        status, body = self._request("POST", f"/v3/{path}?timeout=60", json.dumps(value).encode())
-        if status != 200:
-            raise ClusterFailed(f"{path}: {status} {body!r}")
-        return json.loads(body)
-
     def _megabytes(self, node_id: int) -> float:
         process = self._harness.cluster.nodes[node_id].process
         assert process is not None
@@ -169,7 +166,7 @@ class MemorySoak:
         return int(line.split()[1]) * 1024 / 1e6
 
 
-def main() -> int:
+def main(kind: type[MemorySoak] = MemorySoak, keys: Keys | None = None) -> int:
     """Run the test at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=20)
@@ -177,10 +174,11 @@ def main() -> int:
     options = parser.parse_args()
     return run_scenario(
         "memory",
-        lambda harness: MemorySoak(harness, options.rounds).run(),
+        lambda harness: kind(harness, options.rounds).run(),
         raft=RAFT,
         deadline=300 + 60 * options.rounds,
         seed=options.seed,
+        keys=keys,
         make_cluster=FreezingCluster,
     )
 

@@ -12,16 +12,16 @@ import os
 import shutil
 import sys
 import time
-from base64 import b64encode
 from typing import Any
 
 import attrs
 
 from tests.kits.system import ClusterFailed
 
-from ._clients import Client, content, key_path
+from ._clients import Client, content
 from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
-from ._http import NoResponse, Response
+from ._http import NoResponse, Request, Response
+from ._keys import JSON, Contents, Keys
 from ._monitor import Violation
 
 __all__ = ["RAFT", "AtEveryNode", "ExactlyOnce", "TooLarge", "Wiped", "main"]
@@ -31,6 +31,8 @@ RAFT = {
     "digest_interval": 0,
 }  # no digest entries, because one check expects that the log does not grow
 _LIMIT = 1544 << 10
+_HEADERS_OF_RESULT = ("x-zlayer-revision", "x-zlayer-version")
+"""An application that sends these has to repeat them with the result."""
 
 
 def expect(condition: bool, what: str, response: Response) -> None:
@@ -42,11 +44,14 @@ def expect(condition: bool, what: str, response: Response) -> None:
         raise Violation(f"{what}: {response.code} {response.headers} {response.body[:300]!r}")
 
 
-async def revision(harness: Harness) -> int:
-    """Return the store's revision, read linearizably."""
-    response = await harness.http.call(await harness.leader(), "GET", "/v1/kv?limit=1")
-    expect(response.code == 200, "a range", response)
-    return int(response.value["revision"])
+async def contents(harness: Harness) -> Contents:
+    """Return the contents of the leader's state, after a linearizable read there."""
+    leader = await harness.leader()
+    response = await harness.http.send(leader, harness.keys.scan("", 1))
+    expect(response.code == 200, "a scan", response)
+    found = harness.keys.contents(await harness.monitor.status(leader))
+    assert found is not None
+    return found
 
 
 class AtEveryNode:
@@ -79,33 +84,34 @@ class AtEveryNode:
 
     async def _write(self, node_id: int, query: str) -> None:
         self._count += 1
-        value = b"%d" % self._count
-        response = await self._harness.http.call(node_id, "PUT", key_path("every") + query, value)
-        expect(
-            response.code == 200 and response.value["version"] == self._count, f"PUT{query} at node {node_id}", response
-        )
+        keys = self._harness.keys
+        response = await self._harness.http.send(node_id, keys.put("every", b"%d" % self._count, query))
+        is_written = response.code == 200 and keys.version_in(response) == self._count
+        expect(is_written, f"put{query} at node {node_id}", response)
 
     async def _read(self, node_id: int, query: str) -> None:
-        response = await self._harness.http.call(node_id, "GET", key_path("every") + query)
-        expect((response.code, response.body) == (200, b"%d" % self._count), f"GET{query} at node {node_id}", response)
+        keys = self._harness.keys
+        response = await self._harness.http.send(node_id, keys.get("every", query))
+        found = keys.entry_in(response, "every") if response.code == 200 else None
+        expect(found is not None and found.value == b"%d" % self._count, f"get{query} at node {node_id}", response)
 
     async def _refused(self, node_id: int, leader: int) -> None:
-        harness, path = self._harness, key_path("every") + "?forward=no"
-        before = await revision(harness)
-        put = {"request_put": {"key": b64encode(b"every").decode()}}
-        responses = [
-            await harness.http.call(node_id, "PUT", path, b"no"),
-            await harness.http.call(node_id, "GET", path),
-            await harness.http.call(node_id, "DELETE", path),
-            await harness.http.call(node_id, "GET", "/v1/kv?forward=no"),
-            await harness.http.post(node_id, "/v3/kv/txn?forward=no", {"success": [put]}),
-            await harness.http.post(node_id, "/v1/sessions?forward=no", {}),
+        harness, keys, query = self._harness, self._harness.keys, "?forward=no"
+        before = await contents(harness)
+        requests = [
+            keys.put("every", b"no", query),
+            keys.get("every", query),
+            keys.delete("every", query),
+            keys.scan("", 1, query),
+            keys.put_all({"every": b""}, query),
+            Request("POST", f"/v1/sessions{query}", b"{}", JSON),
         ]
+        responses = [await harness.http.send(node_id, each) for each in requests]
         address = harness.cluster.nodes[leader].client_address
         for response in responses:
             named = (response.headers.get("x-leader-addr"), response.error) == (address, "not_leader")
             expect(response.code == 421 and named, f"forward=no at node {node_id}", response)
-        if await revision(harness) != before:
+        if await contents(harness) != before:
             raise Violation(f"node {node_id} refused a request that was executed anyway")
 
 
@@ -118,25 +124,21 @@ class TooLarge:
     async def run(self) -> None:
         """Run the scenario."""
         harness = self._harness
-        before = await revision(harness)
+        before = await contents(harness)
         for node_id in harness.cluster.nodes:
             for size in (5_000_000, _LIMIT + 1):
                 for query in ("", "?forward=no"):
-                    body = bytes(size)
-                    response = await harness.http.call(node_id, "PUT", key_path("large") + query, body, timeout=30)
+                    request = harness.keys.put_as_body("large", bytes(size), query)
+                    response = await harness.http.send(node_id, request, timeout=30)
                     attributes = response.value["attributes"] if response.code == 413 else {}
                     named = attributes.get("limit") == _LIMIT and str(_LIMIT) in response.value["message"]
                     expect(named, f"{size} bytes at node {node_id}", response)
-            put = {"request_put": {"key": "a2V5", "value": b64encode(bytes(5_000_000)).decode()}}
-            response = await harness.http.post(node_id, "/v3/kv/txn", {"success": [put]}, timeout=30)
-            expect(
-                response.code == 413 and response.value["attributes"]["limit"] > 0, "a transaction of 5 MB", response
-            )
-        if await revision(harness) != before:
+            response = await harness.http.send(node_id, harness.keys.put_all({"key": bytes(5_000_000)}), timeout=30)
+            expect(response.code == 413 and response.value["attributes"]["limit"] > 0, "5 MB in JSON", response)
+        if await contents(harness) != before:
             raise Violation("a proposal was refused, but executed anyway")
-        response = await harness.http.call(
-            await harness.leader(), "PUT", key_path("large"), bytes(_LIMIT - 100), timeout=30
-        )
+        request = harness.keys.put_as_body("large", bytes(_LIMIT - 100))
+        response = await harness.http.send(await harness.leader(), request, timeout=30)
         expect(response.code == 200, "a proposal just below the limit", response)
         harness.report(f"5 MB are refused at every node, and so is a byte more than {_LIMIT}")
 
@@ -146,7 +148,7 @@ class Sent:
     """One write of one session."""
 
     key: str
-    headers: dict[str, str]
+    request: Request
     response: Response | None
 
 
@@ -184,11 +186,11 @@ class ExactlyOnce:
         client = self._clients[name]
         for number in range(1, 61):
             client.sequence = number
-            sent = Sent(f"once/{name}/{number}", client.headers(), None)
+            key = f"once/{name}/{number}"
+            sent = Sent(key, self._harness.keys.put(key, content(key, 1)).with_headers(client.headers()), None)
             self._sent.append(sent)
-            body = content(sent.key, 1)
             try:
-                response = await self._harness.http.call(leader, "PUT", key_path(sent.key), body, sent.headers)
+                response = await self._harness.http.send(leader, sent.request)
             except NoResponse:
                 return
             expect(response.code == 200, f"PUT {sent.key}", response)
@@ -197,11 +199,10 @@ class ExactlyOnce:
                 await self._harness.sleep(0.05)
 
     async def _repeat(self, sent: Sent, nodes: list[int]) -> None:
-        body = content(sent.key, 1)
-        response = await self._clients[0].request_with_retries("PUT", key_path(sent.key), body, sent.headers, nodes)
-        expect(response.value["version"] == 1, f"{sent.key} again", response)
+        response = await self._clients[0].request_with_retries(sent.request, nodes)
+        expect(self._harness.keys.version_in(response) == 1, f"{sent.key} again", response)
         first = sent.response or response
-        same = all(first.headers[name] == response.headers[name] for name in ("x-zlayer-revision", "x-zlayer-version"))
+        same = all(first.headers.get(name) == response.headers.get(name) for name in _HEADERS_OF_RESULT)
         expect(same and first.body == response.body, f"{sent.key} retried, whose first response was {first}", response)
         sent.response = first
 
@@ -248,7 +249,7 @@ class Wiped:
     async def _cluster(self, leader: int) -> dict[str, Any]:
         status = await self._harness.monitor.status(leader)
         cluster = {name: status[name] for name in ("role", "term", "members", "joint", "last", "commit_index")}
-        return cluster | {"digest": status["application_status"]["store"]["digest"]}
+        return cluster | {"contents": self._harness.keys.contents(status)}
 
 
 async def run(harness: Harness) -> None:
@@ -261,13 +262,13 @@ async def run(harness: Harness) -> None:
     await Wiped(harness).run()
 
 
-def main() -> int:
+def main(keys: Keys | None = None) -> int:
     """Run the scenario as a program."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
 
-    return run_scenario("responses", run, raft=RAFT, seed=options.seed, deadline=600)
+    return run_scenario("responses", run, raft=RAFT, seed=options.seed, deadline=600, keys=keys)
 
 
 if __name__ == "__main__":

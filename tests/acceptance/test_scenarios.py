@@ -2,67 +2,23 @@
 
 from __future__ import annotations
 
-import shutil
 import sys
-import tempfile
-from collections.abc import Mapping
-from typing import Any
 
 import pytest
-from twisted.trial.unittest import SkipTest, TestCase
 
-from tests.kits.real_nodes.forked_cluster import ForkedCluster
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from zlayer_consensus.errors import ProposalTooLarge
 
-from . import (
-    full_disks,
-    interrupted_transfer,
-    kill_all,
-    large_database,
-    large_log,
-    large_state,
-    memory,
-    responses,
-    snapshot_load,
-    torture,
-)
-from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE, Harness
-from ._timers import APPLICATIONS
+from . import interrupted_transfer, kill_all, large_log, large_state, memory, responses, torture
+from ._cases import FREQUENT_SNAPSHOTS, ScenarioTestCase
+from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
 
-# With these settings, even a few writes cause snapshots and purges.
-FREQUENT_SNAPSHOTS = {**kill_all.RAFT, "snapshot_logs_since_last": 100, "max_in_snapshot_log_to_keep": 20}
-
 
 @pytest.mark.slow
-class ScenarioTests(TestCase):
+class ScenarioTests(ScenarioTestCase):
     """Short runs of the acceptance scenarios, each of which raises an exception if a guarantee is violated."""
-
-    # Seconds. Each test takes less than 20 on an idle machine, but much longer on a busy one.
-    timeout = 600
-
-    def harness(
-        self,
-        raft: Mapping[str, Any],
-        storage: Mapping[str, Any] = STORAGE,
-        application: str = "kv",
-        make_cluster: type[ForkedCluster] = ForkedCluster,
-    ) -> Harness:
-        from twisted.internet import reactor
-
-        directory = tempfile.mkdtemp()
-        self.addCleanup(shutil.rmtree, directory)
-        cluster = make_cluster(directory, reactor, raft=raft, storage=storage, application=application)
-        self.addCleanup(cluster.stop)
-        harness = Harness(cluster, reactor, 1, lambda text: None)
-        self.addCleanup(lambda: self._close(harness))
-        return harness
-
-    async def _close(self, harness: Harness) -> None:
-        await harness.close()
-        await harness.cluster.close()
 
     async def test_acknowledged_writes_survive_killing_all_nodes_at_once(self) -> None:
         """No acknowledged write is lost or applied twice (J-80, J-101)."""
@@ -80,12 +36,6 @@ class ScenarioTests(TestCase):
         """A node needs a snapshot if every other node has purged the entries that it lacks."""
         await CatchUp(self.harness(settings(600)), entries=600, writers=12, keys=5).run()
 
-    async def test_snapshots_under_write_load_cause_no_leader_change(self) -> None:
-        """Snapshots are taken, sent and installed while writes continue."""
-        harness = self.harness(snapshot_load.settings())
-        # Timing is not checked, because other tests may run at the same time.
-        await snapshot_load.SnapshotLoad(harness, keys=5_000, rounds=1, strict=False).run()
-
     @pytest.mark.extended
     async def test_interrupted_snapshot_transfers_complete(self) -> None:
         """A transfer resumes if the receiver was suspended, and starts over if either side was killed."""
@@ -100,14 +50,7 @@ class ScenarioTests(TestCase):
 
     async def test_nodes_with_full_disks_serve_reads_and_recover_when_keys_are_deleted(self) -> None:
         """A cluster recovers from full disks without a restart of any node (S-10, S-11)."""
-        harness = self.harness(full_disks.RAFT)
-        try:
-            disks = full_disks.SmallDisks(harness.cluster.directory, 3, 16 << 20)
-        except PermissionError as error:
-            raise SkipTest(str(error)) from error
-        self.addCleanup(disks.unmount)
-        self.addCleanup(lambda: harness.kill(harness.running))
-        await full_disks.FullDisks(harness, rounds=1).run()
+        await self.fill_disks()
 
     async def test_node_with_a_large_log_starts_with_little_memory(self) -> None:
         """A node does not read all of its segments when it starts."""
@@ -116,12 +59,6 @@ class ScenarioTests(TestCase):
         harness.report = messages.append
         await large_log.LargeLog(harness, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", messages[-1])
-
-    @pytest.mark.extended
-    async def test_large_database_goes_through_a_deploy_a_backup_and_an_absence_without_a_transfer(self) -> None:
-        """The member misses more than ``max_in_snapshot_log_to_keep`` entries."""
-        raft = {"probation": 1, "max_in_snapshot_log_to_keep": 10}
-        await large_database.LargeDatabase(self.harness(raft, {}, large_database.APPLICATION), 20e6, absence=1).run()
 
     @pytest.mark.extended
     async def test_large_plain_state_goes_through_a_deploy_a_kill_and_a_new_member_without_a_failed_call(self) -> None:
@@ -144,13 +81,6 @@ class ScenarioTests(TestCase):
     @pytest.mark.extended
     async def test_random_process_faults_cause_no_lost_writes_or_stale_reads_for_asyncio_clients(self) -> None:
         await torture.Torture(self.harness(torture.RAFT), seconds=5, writers=2, readers=3, driver="asyncio").run()
-
-    @pytest.mark.extended
-    async def test_random_process_faults_neither_lose_timers_nor_run_them_twice_or_early(self) -> None:
-        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["objects"]), seconds=8).run()
-
-    async def test_random_process_faults_neither_lose_nor_double_the_commands_of_a_database(self) -> None:
-        await torture.TimerTorture(self.harness(torture.RAFT, application=APPLICATIONS["sqlite"]), seconds=8).run()
 
 
 class OversizedProposalTests(NodeTestCase):

@@ -1,17 +1,13 @@
 """
 Nodes are killed, suspended, stopped, restarted, added and removed at random, and leadership is transferred.
 
-Clients run meanwhile. The writers and some readers share one ``KeyValueClient``, which batches their calls. The other
+Clients run meanwhile. The writers and some readers share one client, which batches their calls. The other
 readers send requests to any node directly. Every key has one writer, which increments it. So a linearizable read must
 return at least the last value that was acknowledged or read before it started, and at most the last value that was
-sent. A key's version shows whether a write was applied twice. Pairs of keys are written in transactions, and must be
-equal in every range. The nodes' statuses must show at most one leader per term, and the same contents at each index.
+sent. A key's version shows whether a write was applied twice. Pairs of keys are written by one command, and must be
+equal in every scan. The nodes' statuses must show at most one leader per term, and the same contents at each index.
 
 ``python -m tests.acceptance.torture --seconds 120 --seed 1``
-
-With ``--timers objects`` or ``--timers sqlite``, the nodes run a class instead of the store. Its clients set, replace
-and cancel timers, and check that none is lost, runs twice or runs early. Others draw random tokens, and check that
-each command takes effect once, or after an exception not at all, and that every member has the leader's token.
 
 With ``--transport quic --loss 0.03``, the nodes are 80 ms apart, and their links lose packets. That needs root.
 """
@@ -22,29 +18,27 @@ import argparse
 import os
 import sys
 import time
-from base64 import b64decode
 from collections import Counter
 from collections.abc import Coroutine, Sequence
 from functools import partial
-from itertools import count
 from typing import Any
 
-from tests.contrib.kits.kv.drivers import DRIVERS, twisted_client
+from tests.kits.applications.keys import Entry, Get, Put
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
 from tests.kits.system import ClusterFailed
+from zlayer_consensus import aio, blocking
 from zlayer_consensus._config.tables import TRANSPORTS
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.contrib.kv import KeyValueClient, Put
-from zlayer_consensus.errors import CallFailed, DomainError
 
-from ._clients import RETRYABLE, Client, Register, content, number_in
+from ._clients import RETRYABLE, Client, Register, content
+from ._drivers import DRIVERS, WithDeferreds
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._http import NoResponse
+from ._keys import APPLICATION, Keys, PutAll
 from ._members import Members
 from ._monitor import Violation
-from ._timers import APPLICATIONS, InObjects, Timed
 
-__all__ = ["RAFT", "TimerTorture", "Torture", "main"]
+__all__ = ["RAFT", "Torture", "main", "make_parser", "run_with_options"]
 
 # Snapshots, purges and catching up by snapshot are part of it.
 RAFT = {
@@ -56,9 +50,6 @@ RAFT = {
 # The WAN profile multiplies these by four.
 _WAN_TIMEOUTS = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
 _QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")
-_DELAYS = (0, 0.05, 0.3, 1, 3)
-"""The seconds after which timers are due."""
-_TIMER_CLIENTS, _TOKEN_CLIENTS = 30, 6
 
 
 class Torture:
@@ -69,8 +60,11 @@ class Torture:
     :param readers: the number of readers, which read any key at any node.
     :param nodes: how many nodes there are at first.
     :param churn: whether members come and go.
-    :param driver: that of the shared client of the store.
+    :param driver: that of the shared client.
     """
+
+    intended_bug = ""
+    """A text in the log before each traceback that the application causes on purpose."""
 
     def __init__(
         self,
@@ -102,7 +96,7 @@ class Torture:
         self._last_ack = time.monotonic()
         found = await self._run_clients()
         await harness.stop(harness.running)
-        harness.check_logs(besides=self._members.removed)
+        harness.check_logs(besides=self._members.removed, bug=self.intended_bug)
         harness.report(
             f"{dict(self._counts)}; {harness.monitor.statuses} statuses up to term {harness.monitor.terms}; "
             f"longest time without an acknowledged write {self._longest:.1f} s; {found}"
@@ -112,7 +106,7 @@ class Torture:
         """Run the clients during the faults, and check the state at every node; return a summary of that."""
         harness = self._harness
         addresses = [node.client_address for node in harness.cluster.nodes.values()]
-        client = twisted_client(self._driver, harness.reactor, addresses)
+        client = self._make_client(addresses)
         await run_concurrently(
             [
                 self._inject_faults(),
@@ -132,12 +126,31 @@ class Torture:
         index, digest = await harness.wait_for_agreement()
         return f"{digest} at index {index}"
 
-    # Clients.
+    # The shared client. A subclass replaces these for another application.
 
-    def _acknowledged(self, registers: Sequence[Register], results: Sequence[Any]) -> None:
-        for register, result in zip(registers, results, strict=True):
-            if result.version != register.issued:
-                raise Violation(f"{register.key} was set to {register.issued}, and has the version {result.version}")
+    def _make_client(self, addresses: list[str]) -> Any:
+        reactor = self._harness.reactor
+        if self._driver == "twisted":
+            return ApplicationClient(reactor, APPLICATION, addresses)
+        module = aio if self._driver == "asyncio" else blocking
+        return WithDeferreds(reactor, self._driver, module.ApplicationClient(APPLICATION, addresses))
+
+    async def _put(self, client: Any, put: Put) -> int:
+        return int(await client.propose(put, timeout=WAIT_TIMEOUT))
+
+    async def _put_all(self, client: Any, puts: list[Put]) -> list[int]:
+        return list(await client.propose(PutAll(puts), timeout=WAIT_TIMEOUT))
+
+    async def _get(self, client: Any, key: str) -> Entry | None:
+        found: Entry | None = await client.query(Get(key.encode()), timeout=WAIT_TIMEOUT)
+        return found
+
+    # Clients
+
+    def _acknowledged(self, registers: Sequence[Register], versions: Sequence[int]) -> None:
+        for register, version in zip(registers, versions, strict=True):
+            if version != register.issued:
+                raise Violation(f"{register.key} was set to {register.issued}, and has the version {version}")
             register.acknowledged = register.issued
         self._count_write()
 
@@ -150,30 +163,28 @@ class Torture:
     def _size(self) -> int:
         return self._harness.random.choice([50, 500, 5_000, 20_000, 70_000])
 
-    async def _write(self, client: KeyValueClient, registers: list[Register]) -> None:
+    async def _write(self, client: Any, registers: list[Register]) -> None:
         while not self._harness.finished:
             register = self._harness.random.choice(registers)
             put = self._next_put(register, self._size())
-            self._acknowledged([register], [await client.execute(put, timeout=WAIT_TIMEOUT)])
+            self._acknowledged([register], [await self._put(client, put)])
 
-    async def _write_pairs(self, client: KeyValueClient, pair: tuple[Register, Register]) -> None:
+    async def _write_pairs(self, client: Any, pair: tuple[Register, Register]) -> None:
         while not self._harness.finished:
             size = self._size()
-            result = await client.txn(success=[self._next_put(each, size) for each in pair], timeout=WAIT_TIMEOUT)
-            self._acknowledged(pair, result.results)
+            puts = [self._next_put(each, size) for each in pair]
+            self._acknowledged(pair, await self._put_all(client, puts))
 
     def _next_put(self, register: Register, size: int) -> Put:
         register.issued += 1
         return Put(register.key.encode(), content(register.key, register.issued, size))
 
-    async def _read_in_batches(self, client: KeyValueClient) -> None:
+    async def _read_in_batches(self, client: Any) -> None:
         harness = self._harness
         while not harness.finished:
             register = harness.random.choice(harness.random.choice(self._keys))
             floor = register.floor
-            found = await client.get(register.key, timeout=WAIT_TIMEOUT)
-            value, version = (found.value, found.version) if found else (b"0", 0)
-            register.check_read(number_in(value), version, value, floor, "KeyValueClient")
+            register.check_read(await self._get(client, register.key), floor, "the shared client")
             self._counts["read in a batch"] += 1
             await harness.sleep(0.02)
 
@@ -199,26 +210,25 @@ class Torture:
     async def _read_pair(self, client: Client, node_id: int, query: str) -> bool:
         pair = self._harness.random.choice(self._pairs)
         floors = [register.floor for register in pair]
-        path = f"/v1/kv{query}{'&' if query else '?'}prefix={pair[0].key[:-1]}"
-        response = await self._harness.http.call(node_id, "GET", path, timeout=8)
-        where = f"node {node_id}, {path}"
+        keys = self._harness.keys
+        response = await self._harness.http.send(node_id, keys.scan(pair[0].key, len(pair), query), timeout=8)
+        where = f"node {node_id}, scan{query} from {pair[0].key}"
         if response.code in RETRYABLE - {504}:
             client.refusal = f"{response.code} {response.error}"
             return False
         if response.code != 200:
             raise ClusterFailed(f"{where}: {response.code} {response.body!r}")
-        found = {b64decode(kv["key"]).decode(): kv for kv in response.value["kvs"]}
-        numbers = set()
+        found = {entry.key.decode(): entry for entry in keys.entries_in(response)}
+        versions = set()
         for register, floor in zip(pair, floors, strict=True):
-            kv = found.get(register.key)
-            value, version = (b64decode(kv["value"]), kv["version"]) if kv else (b"0", 0)
+            entry = found.get(register.key)
             if "stale" in query:
-                register.check_stale_read(number_in(value), version, value, where)
+                register.check_stale_read(entry, where)
             else:
-                register.check_read(number_in(value), version, value, floor, where)
-            numbers.add(number_in(value))
-        if len(numbers) != 1:
-            raise Violation(f"{where}: a transaction was only partly visible: {numbers}")
+                register.check_read(entry, floor, where)
+            versions.add(entry.version if entry else 0)
+        if len(versions) != 1:
+            raise Violation(f"{where}: a command was only partly visible: {versions}")
         return True
 
     # Monitoring
@@ -343,105 +353,31 @@ class Torture:
         self._harness.report(f"{text} (term {self._harness.monitor.terms}, {self._counts['write']} writes)")
 
 
-class TimerTorture(Torture):
-    """Injects the same faults into nodes of a :class:`Timed`, while clients set timers and wait for them."""
-
-    async def _run_clients(self) -> str:
-        harness, numbers = self._harness, count(1)
-        addresses = [node.client_address for node in harness.cluster.nodes.values()]
-        # Both kinds of state have this name and these methods.
-        client = ApplicationClient(harness.reactor, InObjects, addresses, timeout=WAIT_TIMEOUT)
-
-        async def use_timers() -> None:
-            while not harness.finished:
-                await self._use_timer(client, next(numbers))
-
-        try:
-            clients = [use_timers() for _ in range(_TIMER_CLIENTS)]
-            clients += [self._draw_tokens(client, number) for number in range(_TOKEN_CLIENTS)]
-            await run_concurrently([self._inject_faults(), self._poll_statuses(), *clients])
-            await harness.cluster.wait_ready(self._members.ids, timeout=WAIT_TIMEOUT)
-            # Timers run in order. After this one, every timer that is left by mistake has run.
-            await client.propose(Timed.start(0, max(_DELAYS)))
-            await self._wait_for_run(client, 0, max(_DELAYS))
-            await client.propose(Timed.collect(0))
-            for node_id in harness.running:
-                if runs := await client.at(harness.cluster.nodes[node_id].client_address).query(Timed.runs()):
-                    raise Violation(f"node {node_id}: timers have run again, or although they were cancelled: {runs}")
-        finally:
-            await client.close()
-        return "no timer is left"
-
-    async def _draw_tokens(self, client: ApplicationClient[Any, Any], number: int) -> None:
-        """Each command returns the token before its own, so one that is lost or doubled breaks the chain."""
-        harness, token = self._harness, ""
-        while not harness.finished:
-            ending = harness.random.choice(["", "", "refusal", "bug"])
-            try:
-                old, new = await client.propose(Timed.draw(number, ending))
-            except (CallFailed, DomainError) as error:
-                if ending != ("bug" if isinstance(error, CallFailed) else "refusal"):
-                    raise
-                old = new = token
-            self._counts[f"token {ending}".strip()] += 1
-            found = await client.query(Timed.token_of(number))
-            if (old, found) != (token, new):
-                raise Violation(f"client {number} had {token!r} and got {new!r}, but has seen {old!r} and {found!r}")
-            token = new
-            await harness.sleep(0.02)
-
-    async def _use_timer(self, client: ApplicationClient[Any, Any], number: int) -> None:
-        """Set a timer, perhaps replace or cancel it, and check its runs."""
-        random = self._harness.random
-        due_ms, earliest, seconds = 0, 0.0, 0.0  # the first start sets them, since nothing has run yet
-        for _ in range(random.choice([1, 1, 1, 2])):
-            asked, wanted = time.monotonic(), random.choice(_DELAYS)
-            deadline_ms = await client.propose(Timed.start(number, wanted))
-            self._count_write()
-            if deadline_ms is not None:
-                due_ms, earliest, seconds = deadline_ms, asked + wanted, wanted
-        if random.random() < 0.2 and await client.propose(Timed.cancel(number)):
-            self._counts["timer cancelled"] += 1
-            return
-        await self._wait_for_run(client, number, seconds)
-        # Cluster time is rounded to milliseconds.
-        if (early := earliest - time.monotonic()) > 0.001:
-            raise Violation(f"timer {number} has run at least {early:.3f} s early")
-        times = await client.propose(Timed.collect(number))
-        if len(times) != 1 or times[0] < due_ms:
-            raise Violation(f"timer {number} was due at {due_ms} ms of cluster time, and has run at {times}")
-        self._counts["timer run"] += 1
-
-    async def _wait_for_run(self, client: ApplicationClient[Any, Any], number: int, seconds: float) -> None:
-        end = time.monotonic() + seconds + WAIT_TIMEOUT
-        while not await client.query(Timed.runs_of(number)):
-            if time.monotonic() > end:
-                raise Violation(f"timer {number} is lost: it has not run within {WAIT_TIMEOUT:g} s of its deadline")
-            await self._harness.sleep(max(0.02, seconds / 10))
-
-
-def main() -> int:
-    """Run the scenario at full length."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+def make_parser(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser for the options of every torture."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=120)
     parser.add_argument("--nodes", type=int, default=3)
     parser.add_argument("--churn", action="store_true", help="members come and go, too")
-    parser.add_argument("--timers", choices=APPLICATIONS, help="run a class with timers on this kind of state")
-    parser.add_argument("--driver", choices=DRIVERS, default="twisted", help="how the store's client is run")
+    parser.add_argument("--driver", choices=DRIVERS, default="twisted", help="how the shared client is run")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--transport", choices=TRANSPORTS, default="stream", help="how the nodes call each other")
     parser.add_argument("--loss", type=float, help="use a simulated WAN that loses this fraction of packets")
-    options = parser.parse_args()
+    return parser
+
+
+def run_with_options(options: argparse.Namespace, kind: type[Torture], keys: Keys, application: str = "") -> int:
+    """Run a kind of torture, and return the exit code."""
     if options.loss is not None and (MISSING or options.churn):
-        parser.error(MISSING or "the simulated WAN has a fixed number of hosts, so --loss excludes --churn")
+        sys.exit(MISSING or "the simulated WAN has a fixed number of hosts, so --loss excludes --churn")
 
     def scenario(harness: Harness) -> Coroutine[Any, Any, None]:
-        kind = TimerTorture if options.timers else Torture
         return kind(harness, options.seconds, nodes=options.nodes, churn=options.churn, driver=options.driver).run()
 
     deadline = 900 + 3 * options.seconds
-    application = APPLICATIONS.get(options.timers, "kv")
-    run = partial(run_scenario, "torture", scenario, seed=options.seed, deadline=deadline, application=application)
+    run = partial(
+        run_scenario, "torture", scenario, seed=options.seed, deadline=deadline, keys=keys, application=application
+    )
     if options.loss is None:
         os.environ["ZCONSENSUS_NODE__TRANSPORT"] = options.transport
         return run(raft=RAFT)
@@ -455,6 +391,11 @@ def main() -> int:
         print("FAILED: the nodes have hardly used QUIC", file=sys.stderr)
         return 1
     return code
+
+
+def main() -> int:
+    """Run the scenario at full length."""
+    return run_with_options(make_parser(__doc__).parse_args(), Torture, Keys())
 
 
 if __name__ == "__main__":

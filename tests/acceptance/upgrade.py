@@ -1,4 +1,4 @@
-"""Upgrades a cluster of each kind from the former minor version, and rolls it back, under load from both versions.
+"""Upgrades a state machine from the former minor version, and rolls it back, under load from both versions.
 
 ``python -m tests.acceptance.upgrade FORMER_CHECKOUT``
 """
@@ -14,9 +14,7 @@ import shutil
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -33,9 +31,6 @@ from ._monitor import Violation
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
 RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5, "probation": 2}
-# What the old members have in flight at a takeover is a matter of chance.
-TAKEOVERS = 5
-ANOTHER_QUERY = "@replicated.query\n    def later(self) -> None: ...\n\n    @replicated.query"
 REFUSAL = "start the version that the other members run"
 
 
@@ -71,13 +66,15 @@ class MixedCluster(LocalCluster):
 
 
 class Upgrade:
-    """The procedure of ``docs/howto/running.rst``, for one of the kinds of ``_ledger``."""
+    """The procedure of ``docs/howto/running.rst``, for one of the kinds of a ledger."""
+
+    ledger: Any = _ledger
+    """The module with the ``KINDS`` of applications and their ``Ledger``. Nodes and clients run a copy of it."""
 
     def __init__(self, harness: Harness, kind: str, former: Path) -> None:
         assert isinstance(harness.cluster, MixedCluster)
         self.harness, self.cluster, self.kind, self.former = harness, harness.cluster, kind, former
         self.level, self.former_level = (version_and_level(each)[1] for each in (CURRENT, former))
-        self.is_class = kind in ("fields", "sqlite")
         self.version = 2 if kind == "migration" else 1
         """The version of the application that the current checkout runs. The former one runs version 1."""
         self.module = Path(self.cluster.directory, "ledger.py")
@@ -85,7 +82,7 @@ class Upgrade:
         """By the file with their output."""
 
     async def run(self) -> None:
-        shutil.copy(_ledger.__file__, self.module)
+        shutil.copy(self.ledger.__file__, self.module)
         for path in Path(_ledger.__file__).parent.glob("_ledger_*.py"):
             shutil.copy(path, self.module.parent)
         self.cluster.choose(self.former)
@@ -118,53 +115,16 @@ class Upgrade:
         return [node.client_address for node in self.cluster.nodes.values()]
 
     async def upgrade_first_member(self) -> None:
-        """Let the first new member of a class take over, while programs at both old members make bursts of calls."""
-        await self.harness.stop([1])
-        await self.wait_for_clients()  # an old member may have to take over again
-        with self.module.open("a") as module:
-            module.write("# This makes a new release for each takeover.\n")
-        async with self.bursts(2, 3):
-            await self.replace(CURRENT, 1)
-            release = (await self.harness.monitor.status(1))["release"]
-            if await self.harness.leader() != 1 or not release["number"] == release["leading"] > 1:
-                raise Violation(f"the first new member has not taken over: {release}")
-        self.harness.report(f"{self.kind}: the first new member has taken over under bursts")
+        await self.replace(CURRENT, 1)
 
-    @asynccontextmanager
-    async def bursts(self, *nodes: int) -> AsyncIterator[None]:
-        """Let some nodes of a class make bursts of calls. Each has to complete some before and after."""
-        switch = self.module.with_name(_ledger.BURSTS)
-        files = [switch.with_name(f"{switch.name}-{each}") for each in nodes if self.is_class]
-
-        async def wait_for_bursts() -> None:
-            goals = {each: each.stat().st_size + 4 for each in files}
-            await self.harness.until(lambda: all(each.stat().st_size >= goals[each] for each in files), "bursts")
-
-        for each in (*files, switch):
-            each.touch()
-        await wait_for_bursts()
-        yield
-        await wait_for_bursts()
-        switch.unlink()
-        await self.harness.until(lambda: all(each.read_text().endswith("0") for each in files), "the last bursts")
-        await self.wait_for_clients()  # the entry that drops the last replies can still be on its way
-        for each in files:
-            each.unlink()
+    async def let_former_member_lead(self) -> None:
+        await self.check_state("mixed, with a former leader", leader=3)
 
     async def roll_forth_and_back(self) -> None:
-        if self.is_class:
-            for _ in range(TAKEOVERS):
-                await self.upgrade_first_member()
-        else:
-            await self.replace(CURRENT, 1)
+        await self.upgrade_first_member()
         await self.replace(CURRENT, 2)
         await self.check_state("mixed, with a current leader", leader=1)
-        if self.is_class:
-            # The upgrade has made a new release of the class, and only a still newer one can take the lead from it.
-            self.module.write_text(self.module.read_text("utf-8").replace("@replicated.query", ANOTHER_QUERY), "utf-8")
-            await self.replace(self.former, 3)
-        async with self.bursts(1, 2):
-            await self.check_state("mixed, with a former leader", leader=3)
+        await self.let_former_member_lead()
         await self.replace(self.former, 2, 1)
         await self.check_state("rolled back")
         await self.replace(CURRENT, 1, hold=True)
@@ -251,7 +211,7 @@ class Upgrade:
         await self.harness.sleep(1)  # a killed client may have left a write under way
         contents = []
         for address in self.addresses:
-            ledger = _ledger.Ledger(self.kind, [address], discover=False)
+            ledger = self.ledger.Ledger(self.kind, [address], discover=False)
             with ledger.client:
                 contents.append(Counter(ledger.items(limit=50_000)[1]))
         check_history(calls, contents)
@@ -280,25 +240,26 @@ def check_history(calls: list[list[Any]], contents: list[Counter[str]]) -> None:
             raise Violation(f"the read after {item} has {size} items; {acknowledged} were written, and {seen} read")
 
 
-def main() -> int:
+def main(module: str, procedure: type[Upgrade]) -> int:
     """Run the scenario for one kind, or for two at a time, each in a process of its own."""
+    kinds = procedure.ledger.KINDS
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("former", type=Path, help="a checkout of the former minor version")
-    parser.add_argument("--kind", choices=_ledger.KINDS, help="by default all")
+    parser.add_argument("--kind", choices=kinds, help="by default all")
     options = parser.parse_args()
     if options.kind is None:  # a reactor runs only once
-        command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--kind"]
+        command = [sys.executable, "-m", module, *sys.argv[1:], "--kind"]
         with ThreadPoolExecutor(2) as pool:
-            return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in _ledger.KINDS)))))
+            return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in kinds)))))
     return run_scenario(
         f"upgrade-{options.kind}",
-        lambda harness: Upgrade(harness, options.kind, options.former.resolve()).run(),
+        lambda harness: procedure(harness, options.kind, options.former.resolve()).run(),
         raft=RAFT,
         deadline=900,
-        application=_ledger.KINDS[options.kind],
+        application=kinds[options.kind],
         make_cluster=MixedCluster,
     )
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(__spec__.name, Upgrade))

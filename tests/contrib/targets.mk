@@ -18,3 +18,20 @@ soak:: venv
 
 promises:: venv
 	@$(BIN)/python -m tests.contrib.promises $(or $(SEEDS),1..200)
+
+# The size of the large database. Its run takes 25 times as much disk.
+GIGABYTES ?= 2
+
+acceptance:: venv
+	@$(BIN)/python -m tests.contrib.acceptance.responses --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.kill_all --rounds 10 --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.full_disks --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.memory --rounds 20 --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.migration
+	@$(BIN)/python -m tests.contrib.acceptance.large_database --gigabytes $(GIGABYTES)
+	@$(BIN)/python -m tests.contrib.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.torture --churn --driver blocking --transport quic --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.torture --timers objects --seconds $(SECONDS) --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.torture --churn --timers sqlite --seconds $(SECONDS) --seed $(SEED)

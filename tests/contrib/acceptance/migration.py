@@ -4,7 +4,7 @@ A migration changes a million items, or a million rows one by one. It must cause
 Its first leader is killed when some of its parts are committed. That must leave the data as it was, and the migration
 must run again when that member is back.
 
-``python -m tests.acceptance.migration --items 1000000``
+``python -m tests.contrib.acceptance.migration --items 1000000``
 """
 
 from __future__ import annotations

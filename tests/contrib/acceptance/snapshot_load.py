@@ -1,12 +1,12 @@
 """
-A snapshot of a large state is taken, sent to a lagging node and installed there, while writes continue.
+A snapshot of a large store is taken, sent to a lagging node and installed there, while writes continue.
 
 Meanwhile no event loop may stall for longer than 50 ms, no node may use more than a few chunks of extra memory, and the
 leader must not change. The nodes' own probes measure the delays. The machine can cause delays too, so an idle process
 is measured for comparison, and the scenario runs several rounds: a stall caused by a node would show in every round, so
 one round without any is enough.
 
-``python -m tests.acceptance.snapshot_load --keys 1000000``
+``python -m tests.contrib.acceptance.snapshot_load --keys 1000000``
 """
 
 from __future__ import annotations
@@ -15,25 +15,24 @@ import argparse
 import os
 import sys
 import time
-from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Coroutine
 from typing import Any
 
 import attrs
 
+from tests.acceptance._clients import content
+from tests.acceptance._harness import Harness, run_concurrently, run_scenario
+from tests.acceptance._http import NoResponse
+from tests.acceptance._monitor import Violation
+from tests.acceptance._snapshots import fill, key_of, settings, take_snapshot
 from tests.kits.system import ClusterFailed, child_environment
 
 from ._baseline import Baseline
-from ._clients import content
-from ._harness import LONG_TIMEOUTS, Harness, run_concurrently, run_scenario
-from ._http import NoResponse
-from ._monitor import Violation
+from ._store import Store
 
-__all__ = ["SnapshotLoad", "fill", "main", "settings", "take_snapshot"]
+__all__ = ["SnapshotLoad", "main"]
 
-_BATCH = 100
-"""Keys in one transaction while the store is filled."""
 _LIMIT_MS = 50.0
 _TAKING_MIB = 4.0
 """The extra memory that a node may use while it takes a snapshot; one MiB is four chunks."""
@@ -41,17 +40,6 @@ _TRANSFER_MIB = 8.0
 """The same while it sends or installs one, which needs about 4 MiB of buffers. 200 000 keys have 20 MB of values."""
 _MISSED = 90
 """Writes while a node is down."""
-
-
-def settings() -> dict[str, Any]:
-    """Return settings under which a node that was away for a while needs a snapshot."""
-    return {
-        **LONG_TIMEOUTS,
-        "snapshot_policy": "never",
-        "max_in_snapshot_log_to_keep": 0,  # with any other value, the log goes back to the older snapshot
-        # With this interval, a stall of more than 50 ms makes the probe late by more than 45 ms.
-        "_loop_probe_interval_ms": 5,
-    }
 
 
 @attrs.define
@@ -129,7 +117,7 @@ class SnapshotLoad:
             due += 1 / self._rate
             number = harness.random.randrange(self._keys)
             body = content(str(number), 2 + self._written)
-            response = await harness.http.call(leader, "PUT", "/v1/kv/" + _key(number).decode(), body, timeout=30)
+            response = await harness.http.send(leader, harness.keys.put(key_of(number), body), timeout=30)
             if response.code != 200:
                 raise Violation(f"node {leader} no longer accepts writes: {response.code} {response.body!r}")
             self._written += 1
@@ -253,40 +241,6 @@ class SnapshotLoad:
         raise ClusterFailed(f"node {down} has not installed the snapshot of index {index}")
 
 
-async def fill(harness: Harness, numbers: range) -> None:
-    """Put keys with these numbers, many in a transaction."""
-    leader = await harness.leader()
-    starts = iter(range(numbers.start, numbers.stop, _BATCH))
-
-    async def work() -> None:
-        for first in starts:
-            puts = [
-                {"request_put": {"key": _b64(_key(number)), "value": _b64(content(str(number), 1))}}
-                for number in range(first, min(first + _BATCH, numbers.stop))
-            ]
-            response = await harness.http.post(leader, "/v3/kv/txn", {"success": puts}, timeout=30)
-            if response.code != 200:
-                raise ClusterFailed(f"filling: {response.code} {response.body!r}")
-
-    await run_concurrently([work() for _ in range(4)])
-
-
-async def take_snapshot(harness: Harness, node_id: int) -> int:
-    """Make a node take a snapshot, and return the snapshot's index."""
-    response = await harness.http.post(node_id, "/v1/snapshot", {}, timeout=300)
-    if response.code != 200:
-        raise ClusterFailed(f"node {node_id} took no snapshot: {response.code} {response.body!r}")
-    return int(response.value["snapshot"]["index"])
-
-
-def _key(number: int) -> bytes:
-    return b"key-%08d" % number
-
-
-def _b64(data: bytes) -> str:
-    return b64encode(data).decode()
-
-
 def main() -> int:
     """Run the scenario at full length."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -301,7 +255,7 @@ def main() -> int:
         return SnapshotLoad(harness, options.keys, options.rounds, options.rate, not options.lenient).run()
 
     deadline = 600 + options.keys / 1000
-    return run_scenario("snapshot-load", scenario, raft=settings(), seed=options.seed, deadline=deadline)
+    return run_scenario("snapshot-load", scenario, raft=settings(), seed=options.seed, deadline=deadline, keys=Store())
 
 
 if __name__ == "__main__":

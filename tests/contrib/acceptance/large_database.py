@@ -4,7 +4,7 @@ A database of gigabytes goes through a deploy, a backup and a member's absence, 
 No call may fail, and no snapshot may be transferred. In the end, a fourth member is added. The times that the run
 reports are those of docs/concepts/size.rst. It takes 25 times the size of the database on the disk.
 
-``python -m tests.acceptance.large_database --gigabytes 2``
+``python -m tests.contrib.acceptance.large_database --gigabytes 2``
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Any
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.threads import deferToThread
 
+from tests.acceptance._harness import Harness, run_scenario
+from tests.acceptance._under_load import TIMEOUT, UnderLoad
 from tests.kits.system import ClusterFailed
 
-from ._harness import Harness, run_scenario
 from ._orders import NewOrders, Orders, write_database
-from ._under_load import TIMEOUT, UnderLoad
 
 __all__ = ["APPLICATION", "LargeDatabase", "main"]
 
