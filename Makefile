@@ -158,10 +158,12 @@ mutants: venv ## Put known bugs into copies of the code, and see that the simula
 compat: venv ## Run programs that were written for etcd, and compare the results with etcd's
 	@$(BIN)/python -m tests.contrib.compat $(ONLY) $(if $(ETCD),--etcd)
 
-# Some parts only, or quickly and without a change of the documentation: make bench ONLY="requests idle" QUICK=1
-# Beside the nodes of another checkout: make bench ONLY=payments AGAINST=../other
+BENCHMARKS := benchmarks
+
+# Some parts only, or quickly and without a change of the documentation: make bench ONLY="toolkit log" QUICK=1
+# Beside the nodes of another checkout: make bench ONLY=toolkit AGAINST=../other
 bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
-	@$(BIN)/python -m benchmarks $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
+	@$(BIN)/python -m $(BENCHMARKS) $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 demo: install ## Run a state machine on three nodes, kill their leader, add a member, and replay a log
 	@$(BIN)/python examples/demo/demo.py

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -16,11 +15,10 @@ from twisted.web.server import NOT_DONE_YET
 import zlayer_consensus as zc
 from tests.kits.applications import settings
 from tests.kits.applications.configured import Total
-from zlayer_consensus.contrib import replicated
 
 from ._outstanding import COMMAND, Outstanding
 
-__all__ = ["Run", "application", "raw", "typed"]
+__all__ = ["Run", "raw", "typed"]
 
 _RETRY_SECONDS = 0.5
 
@@ -61,21 +59,6 @@ class Run(Resource):
         return NOT_DONE_YET
 
 
-@dataclass
-class Counter(replicated.Replicated):
-    """Counts commands, as the class for PySyncObj does."""
-
-    count: int = 0
-    length: int = 0
-
-    @replicated.command
-    def add(self, command: bytes) -> int:
-        self.count += 1
-        self.length += len(command)
-        return self.count
-
-
-application = zc.Application(Counter, resource=partial(Run, lambda: Counter.add(COMMAND)))
 raw = zc.Application(Total, types=zc.declare_raft_types(bytes, int), resource=partial(Run, lambda: COMMAND))
 """A state machine whose commands are bytes, and need no conversion."""
 typed = zc.Application(settings.make_machine, types=settings.TYPES, resource=partial(Run, lambda: settings.SET))

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import re
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
@@ -14,15 +11,13 @@ from typing import Any, Final
 from tests import ROOT
 
 from ._libraries import IN_STOCK_SITE, LIBRARY_CALLERS, OVER_STREAMS, SETUPS
-from ._measure import OURS, Row
+from ._measure import Row
 
-__all__ = ["pages"]
+__all__ = ["contest_cells", "find_row", "pages"]
 
 _README: Final = ROOT / "README.md"
 _MANUAL_PAGES: Final = (ROOT / "docs/tutorials/toolkit.rst", ROOT / "docs/concepts/performance.rst")
 """The pages that say, like the README, how much faster streams are."""
-_SERVICES: Final = ROOT / "docs/contrib/services.csv"
-"""The summary of the bundled applications beside PostgreSQL and etcd."""
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
@@ -34,19 +29,12 @@ def pages(results: Mapping[str, Any]) -> dict[Path, str]:
     """
     texts = {path: _with_gain_of_streams(path, results) for path in (_README, *_MANUAL_PAGES)}
     texts[_README] = _with_table(texts[_README], _beside_libraries(results))
-    texts[_SERVICES] = _as_csv(_beside_services(results))
     return texts
 
 
-def _as_csv(lines: list[list[str]]) -> str:
-    text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows(lines)
-    return text.getvalue()
-
-
 def _with_gain_of_streams(path: Path, results: Mapping[str, Any]) -> str:
-    streams = _find(results, "libraries", OVER_STREAMS)
-    requests = _find(results, "libraries", IN_STOCK_SITE)
+    streams = find_row(results, "libraries", OVER_STREAMS)
+    requests = find_row(results, "libraries", IN_STOCK_SITE)
     gain = streams["per_second_1"] / requests["per_second_1"]
 
     sentence = r"(For\sone\scaller,\sstreams\sare\s)\S+"
@@ -62,16 +50,17 @@ def _with_table(text: str, lines: list[list[str]]) -> str:
     return text.replace(former, "".join(f"| {' | '.join(line)} |\n".replace("  ", " ") for line in lines))
 
 
-def _find(results: Mapping[str, Any], part: str, cluster: str = "", **values: object) -> Row:
+def find_row(results: Mapping[str, Any], part: str, cluster: str = "", **values: object) -> Row:
+    """Return the first row of a part with these values, for a cluster whose name begins like this."""
     rows: list[Row] = results.get(part, {}).get("rows", [])
     for row in rows:
         if row.get("cluster", "").startswith(cluster) and values.items() <= row.items():
             return row
-    raise LookupError(f"the README needs a row with {cluster} {values} from the part {part} of the benchmark")
+    raise LookupError(f"a page needs a row with {cluster} {values} from the part {part} of the benchmark")
 
 
 def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
-    _find(results, "libraries", "PySyncObj")  # without it, there is nothing to compare
+    find_row(results, "libraries", "PySyncObj")  # without it, there is nothing to compare
     rows: list[Row] = results["libraries"]["rows"]
 
     headings = [
@@ -95,47 +84,13 @@ def _lines_of_libraries(rows: Sequence[Row]) -> list[list[str]]:
     columns = [
         [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
         [row["syncs"] for row in rows],
-        *(_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
-        _cells([[row["failover_s"] for row in rows]], min),
+        *(contest_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
+        contest_cells([[row["failover_s"] for row in rows]], min),
     ]
     return [list(line) for line in zip(*columns, strict=True)]
 
 
-def _beside_services(results: Mapping[str, Any]) -> list[list[str]]:
-    find = partial(_find, results)
-
-    def of_class(call: str, way: str) -> list[str]:
-        rows = find("payments", OURS, call=call, way="fields"), find("payments", "PostgreSQL", call=call, way=way)
-        return [*_cells([[row[f"per_second_{count}"] for row in rows] for count in (1, 256)], max), ""]
-
-    def of_store(pairs: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
-        ours, theirs = _cells(pairs, best)
-        return [ours, "", theirs]
-
-    def rates(kind: str) -> list[list[float]]:
-        rows = [find("callers", callers=name) for name in ("asyncio, 1 at a time", "asyncio, 256")]
-        return [[row[f"{kind}_per_second"] / share for share in (1, float(row[f"{kind}_share"]))] for row in rows]
-
-    stores = OURS, "etcd"
-    peers = find("payments", "PostgreSQL"), find("idle", "etcd")
-    pauses = [[find("kills", name, failure=failure)["p50_s"] for name in stores] for failure in ("killed", "silent")]
-    return [
-        [
-            "Three nodes, two cores; compare only within rows",
-            OURS,
-            *(row["cluster"].rpartition(".")[0] for row in peers),
-        ],
-        ["A class's writes per second: 1 / 256 callers", *of_class("payment", "statements")],
-        ["The same, against a stored function", *of_class("payment", "stored function")],
-        ["A class's reads", *of_class("lookup", "statements")],
-        ["The store's writes", *of_store(rates("put"), max)],
-        ["The store's reads", *of_store(rates("get"), max)],
-        ["Seconds to replace a killed / silent leader", *of_store(pauses, min)],
-        ["Memory of an idle node (MB)", *of_store([[find("idle", name)["memory_mb"] for name in stores]], min)],
-    ]
-
-
-def _cells(contests: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
+def contest_cells(contests: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
     """Return a cell for each system, with its figure in each contest: two digits, and a clear winner in bold."""
     shown = []
     for figures in contests:

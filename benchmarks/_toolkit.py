@@ -25,7 +25,8 @@ def measure_toolkit(directory: str, rounds: int, seconds: float, against: str | 
     with ExitStack() as stack:
         for name, (application, transport) in _SETUPS.items():
             for source in [None, against] if against else [None]:
-                cluster = Embedded(f"{directory}/{len(clusters)}", source, application=application, transport=transport)
+                home = f"{directory}/{len(clusters)}"
+                cluster = Embedded(home, f"{__package__}._application:{application}", source, transport=transport)
                 stack.enter_context(cluster)
                 version = cluster.status(cluster.leader())["version"]  # wait, or the next may pick the same ports
                 clusters[f"{name}, {version}" if source else name] = cluster

@@ -1,5 +1,6 @@
 # What the key-value store and replicated classes add to the Makefile, which includes this file if it exists.
 
+BENCHMARKS := benchmarks.contrib
 FUZZ := tests.contrib.fuzz
 VERSION_DEPENDENT += tests/contrib/replicated tests/contrib/kv/adapters --ignore=tests/contrib/replicated/processes
 DEPENDENCY_TESTS += tests/contrib/kv/etcd/test_grpc.py tests/contrib/replicated/sqlite/test_machine.py

@@ -11,10 +11,11 @@ from contextlib import ExitStack
 from functools import partial
 from random import Random
 
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer, post, request_json
+from benchmarks._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, measure_in_rounds, memory
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster, post, request_json
 
 from ._load import send
-from ._measure import ENCRYPTED, OURS, OVER_HTTP, Meter, Row, measure_in_rounds, memory
 from ._requests import Case, measure_case
 
 __all__ = ["measure_keys", "measure_nodes", "snapshot_and_stalls"]
@@ -26,9 +27,9 @@ _BATCH = 100
 def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: float) -> Iterator[Row]:
     """Yield the time to start clusters of these sizes, and what they do with puts on 64 connections at the leader."""
     kinds: dict[str, Callable[[str, int], HttpCluster]] = {
-        OURS: ZLayer,
-        ENCRYPTED: partial(ZLayer, encrypted=True),
-        OVER_HTTP: partial(ZLayer, transport="http"),
+        OURS: Store,
+        ENCRYPTED: partial(Store, encrypted=True),
+        OVER_HTTP: partial(Store, transport="http"),
     }
     if not Etcd.missing():
         kinds[Etcd.name()] = Etcd
@@ -45,7 +46,7 @@ def measure_nodes(directory: str, counts: Sequence[int], rounds: int, seconds: f
             ):
                 cluster = clusters[row["cluster"]]
                 most = max(memory(cluster.pid(node)) for node in range(count))
-                more = snapshot_and_stalls(cluster) if isinstance(cluster, ZLayer) else {}
+                more = snapshot_and_stalls(cluster) if isinstance(cluster, Store) else {}
                 yield {"nodes": count, **row, "start_s": starts[row["cluster"]], "memory_mb": most, **more}
 
 
@@ -55,7 +56,7 @@ def measure_keys(directory: str, counts: Sequence[int], seconds: float) -> Itera
     :param seconds: the least time for which puts are measured.
     """
     for count in counts:
-        with ZLayer(os.path.join(directory, f"keys-{count}"), 1) as cluster:
+        with Store(os.path.join(directory, f"keys-{count}"), 1) as cluster:
             cluster.wait_ready()
             for first in range(0, count, _BATCH**2):
                 _put(cluster, range(first, min(first + _BATCH**2, count)))
@@ -65,7 +66,7 @@ def measure_keys(directory: str, counts: Sequence[int], seconds: float) -> Itera
             yield {**row, "start_s": _restart(cluster)}
 
 
-def snapshot_and_stalls(cluster: ZLayer) -> Row:
+def snapshot_and_stalls(cluster: Store) -> Row:
     """Return how long a snapshot of the leader takes, and the longest delay of its event loop since its start."""
     leader = cluster.leader()
     started = time.monotonic()
@@ -76,7 +77,7 @@ def snapshot_and_stalls(cluster: ZLayer) -> Row:
     return {"snapshot_s": seconds, "stall_ms": 1000 * loop["longest"], "longest_work_ms": 1000 * loop["longest_work"]}
 
 
-def _cost_of_puts(cluster: ZLayer, keys: int, seconds: float) -> Row:
+def _cost_of_puts(cluster: Store, keys: int, seconds: float) -> Row:
     """Overwrite random keys from the end of one snapshot to the end of a later one, and return the cost of a put."""
     random = Random(keys)
 
@@ -113,7 +114,7 @@ def _written_bytes(pid: int) -> int:
         return next(int(line.split()[1]) for line in file if line.startswith("wchar"))
 
 
-def _put(cluster: ZLayer, numbers: range) -> None:
+def _put(cluster: Store, numbers: range) -> None:
     """Set keys with these numbers."""
     transactions = []
     for first in numbers[::_BATCH]:
@@ -125,12 +126,12 @@ def _put(cluster: ZLayer, numbers: range) -> None:
         raise ConnectionError(f"the keys {numbers} were refused: {dict(load.refused)}")
 
 
-def _stop(cluster: ZLayer) -> None:
+def _stop(cluster: Store) -> None:
     """Stop a single-node cluster gracefully."""
     cluster.processes.stop(timeout=60)
 
 
-def _restart(cluster: ZLayer) -> float:
+def _restart(cluster: Store) -> float:
     """Start a cluster of one node again, and return the seconds until it is ready."""
     started = time.monotonic()
     cluster.processes.restart(1)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from benchmarks._measure import OURS, Row
 from tests import ROOT
 from tests.kits.real_nodes.clusters import Checkout, request_json
-
-from ._measure import OURS, Row
 
 __all__ = ["measure_overload"]
 

@@ -9,10 +9,10 @@ from typing import Final
 
 import attrs
 
+from benchmarks._measure import Meter, Row, measure_in_rounds, summary
 from tests.kits.real_nodes.clusters import HttpCluster
 
 from ._load import send
-from ._measure import Meter, Row, measure_in_rounds, summary
 
 __all__ = ["CONNECTIONS", "KINDS", "TARGET_ROLES", "Case", "cases", "measure_case", "measure_requests"]
 

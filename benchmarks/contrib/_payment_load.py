@@ -1,4 +1,4 @@
-"""``python -m benchmarks._payment_load WAY ADDRESS ACCOUNTS CONNECTIONS``: makes payments and lookups.
+"""``python -m benchmarks.contrib._payment_load WAY ADDRESS ACCOUNTS CONNECTIONS``: makes payments and lookups.
 
 ``WAY`` is ``fields`` or ``SQLite`` for a class, and ``statements`` or ``stored function`` for PostgreSQL, to which it
 opens so many connections. With ``node_service`` or ``blocking.Node`` the program embeds a node, and ``ADDRESS`` is its

@@ -8,10 +8,9 @@ from functools import partial
 from typing import Any, Final
 
 import zlayer_consensus as zc
+from benchmarks._application import Run
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-
-from ._application import Run
 
 __all__ = ["BUCKETS", "large", "million", "objects", "small"]
 

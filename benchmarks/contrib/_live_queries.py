@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from benchmarks._measure import Row, memory
 from tests import ROOT
 from tests.kits.real_nodes.clusters import ZLayer
 from zlayer_consensus import aio
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-
-from ._measure import Row, memory
 
 __all__ = ["measure_live_queries"]
 

@@ -11,12 +11,11 @@ from random import Random
 from statistics import median
 from typing import Final
 
+from benchmarks._measure import Meter, Row, memory
 from tests import ROOT
 from tests.kits.real_nodes.clusters import ZLayer, wait_for
 from zlayer_consensus import blocking
 from zlayer_consensus.contrib import replicated
-
-from ._measure import Meter, Row, memory
 
 __all__ = ["measure_indexes"]
 

@@ -1,4 +1,4 @@
-"""``python -m benchmarks._client_load CLIENT HOST PORT``: a program that uses one client library.
+"""``python -m benchmarks.contrib._client_load CLIENT HOST PORT``: a program that uses one client library.
 
 For each line ``[method, calls at a time, seconds]`` of its input, it makes calls, and prints what it has measured. It
 also runs in the environments of other clients, so it imports a library only when it uses it.

@@ -13,12 +13,13 @@ from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 
+from benchmarks._measure import Meter, Row, summary
+from tests.contrib.kits.real_nodes.clusters import Store
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
-from tests.kits.real_nodes.clusters import ZLayer, request_json, wait_for
+from tests.kits.real_nodes.clusters import request_json, wait_for
 from zlayer_consensus._config.tables import TRANSPORTS
 
 from ._load import Load, send
-from ._measure import Meter, Row, summary
 
 __all__ = ["measure_wan", "missing_wan"]
 
@@ -32,7 +33,7 @@ def missing_wan() -> str:
     return MISSING and f"wan: {MISSING}"
 
 
-class _WanNodes(ZLayer):
+class _WanNodes(Store):
     """Nodes on hosts of their own, with CUBIC as the system's default. The load reaches each without delay."""
 
     def __init__(self, directory: str, wan: Wan, transport: str) -> None:

@@ -11,9 +11,9 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer
-
-from ._measure import OURS, Meter, Row, measure_in_rounds, summary
+from benchmarks._measure import OURS, Meter, Row, measure_in_rounds, summary
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster
 
 __all__ = ["measure_protocols", "missing_h2load"]
 
@@ -32,7 +32,7 @@ def measure_protocols(directory: str, concurrency: Sequence[int], rounds: int, s
     for tls in (False, True):
         home = os.path.join(directory, "tls" if tls else "plain")
         with ExitStack() as stack:
-            ours = stack.enter_context(ZLayer(os.path.join(home, "here"), encrypted=tls, client_tls=tls))
+            ours = stack.enter_context(Store(os.path.join(home, "here"), encrypted=tls, client_tls=tls))
             ours.wait_ready()  # otherwise the next cluster may pick the same ports
             etcd = stack.enter_context(Etcd(os.path.join(home, "etcd"), peer_tls=tls, client_tls=tls))
             etcd.wait_ready()

@@ -10,10 +10,11 @@ from contextlib import contextmanager, suppress
 from time import monotonic, sleep
 from typing import Any
 
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer, request_json, wait_for
+from benchmarks._measure import OURS, Row
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster, request_json, wait_for
 
 from ._load import send
-from ._measure import OURS, Row
 
 __all__ = ["measure_lost_leaders"]
 
@@ -29,7 +30,7 @@ def measure_lost_leaders(directory: str, kills: int, stops: int) -> Iterator[Row
     :param kills: how often the leader's process is killed.
     :param stops: how often it is suspended instead. To the other nodes, that looks like a machine that has gone silent.
     """
-    with ZLayer(os.path.join(directory, "here"), encrypted=True) as ours:
+    with Store(os.path.join(directory, "here"), encrypted=True) as ours:
         yield from _measure(OURS, ours, kills, stops)
     if not Etcd.missing():
         with Etcd(os.path.join(directory, "etcd"), peer_tls=True) as etcd:

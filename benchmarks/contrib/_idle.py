@@ -5,9 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator, Mapping
 
+from benchmarks._measure import Meter, Row, memory
 from tests.kits.real_nodes.clusters import HttpCluster
-
-from ._measure import Meter, Row, memory
 
 __all__ = ["measure_idle"]
 

@@ -11,7 +11,9 @@ from typing import Final
 
 import attrs
 
-__all__ = ["Panel", "draw", "thousands"]
+from benchmarks._report import thousands
+
+__all__ = ["Panel", "draw"]
 
 _WIDTH: Final = 340
 _HEIGHT: Final = 220
@@ -49,12 +51,6 @@ class Panel:
     lines: Mapping[str, Sequence[tuple[float, float]]]
     logarithmic: bool = False
     even: bool = True
-
-
-def thousands(number: float) -> str:
-    """Return a number with at least two significant digits, and thin spaces between thousands."""
-    digits = 0 if number >= 10 or number == int(number) else 1 if number >= 1 else 2
-    return f"{number:,.{digits}f}".replace(",", "\N{NARROW NO-BREAK SPACE}")
 
 
 def draw(title: str, panels: Sequence[Panel], columns: int = 2) -> str:

@@ -15,10 +15,11 @@ from functools import partial
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, Final
 
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer, post
+from benchmarks._measure import OURS, Meter, Row, measure_in_rounds, memory, summary
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster, post
 
 from ._load import send
-from ._measure import OURS, Meter, Row, measure_in_rounds, memory, summary
 from ._requests import Case, cases, measure_case, measure_requests
 
 __all__ = ["measure_coordination"]
@@ -33,7 +34,7 @@ _WATCHED: Final = b"watched"
 _END_OF_MESSAGE: Final = b"}\n\r\n"
 
 
-class _ZLayerAsEtcd(ZLayer):
+class _StoreAsEtcd(Store):
     """Nodes of this project that get the requests of etcd's protocol."""
 
     def put(self, key: bytes, value: bytes) -> bytes:
@@ -72,7 +73,7 @@ def measure_coordination(directory: str, watchers: int, leases: int, rounds: int
     """Yield a row for each load and cluster. All clients are connected to the leader."""
     _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))  # for the watchers; the nodes inherit it
-    kinds: dict[str, Callable[[str], HttpCluster]] = {OURS: _ZLayerAsEtcd}
+    kinds: dict[str, Callable[[str], HttpCluster]] = {OURS: _StoreAsEtcd}
     if not Etcd.missing():
         kinds[Etcd.name()] = Etcd
 

@@ -10,11 +10,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from functools import partial
 
+from benchmarks._measure import OURS, Row, measure_in_rounds, summary
 from tests import ROOT
 from tests.contrib.compat._environment import install
-from tests.kits.real_nodes.clusters import Etcd, HttpCluster, ZLayer
-
-from ._measure import OURS, Row, measure_in_rounds, summary
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import Etcd, HttpCluster
 
 __all__ = ["Processes", "measure_callers"]
 
@@ -79,7 +79,7 @@ class _Program(Processes):
             code = f"from importlib.metadata import version; print(version({client!r}))"
             self.names["client"] += " " + subprocess.check_output([python, "-c", code], text=True).strip()
         host, port = cluster.address(cluster.leader())
-        command = [python, "-m", "benchmarks._client_load", client, host, str(port)]
+        command = [python, "-m", "benchmarks.contrib._client_load", client, host, str(port)]
         super().__init__(command, processes, str(ROOT))
 
 
@@ -88,7 +88,7 @@ def measure_callers(directory: str, rounds: int, seconds: float) -> Iterator[Row
     if Etcd.missing():
         return
     with ExitStack() as stack:
-        ours = stack.enter_context(ZLayer(os.path.join(directory, "here")))
+        ours = stack.enter_context(Store(os.path.join(directory, "here")))
         ours.wait_ready()  # otherwise the next cluster may pick the same ports
         etcd = stack.enter_context(Etcd(os.path.join(directory, "etcd")))
         etcd.wait_ready()

@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from benchmarks._machine import Steal
+from benchmarks._measure import Row, memory
+from benchmarks._propose import Embedded, measure_outstanding
 from tests.kits.real_nodes.clusters import request_json, wait_for
 
 from ._buckets import BUCKETS
-from ._machine import Steal
-from ._measure import Row, memory
-from ._propose import Embedded, measure_outstanding
 
 __all__ = ["measure_sqlite"]
 
@@ -32,7 +32,7 @@ def measure_sqlite(directory: str, applications: Sequence[str], seconds: float) 
     """
     for name in applications:
         home = os.path.join(directory, name)
-        with Embedded(home, module="_buckets", application=name) as cluster:
+        with Embedded(home, f"{__package__}._buckets:{name}") as cluster:
             cluster.wait_ready()
             os.sync()  # or the writing back of the migration would count as a cost of snapshots
             row: Row = {"cluster": "objects" if name == "objects" else "SQLite", "rows": BUCKETS[name]}

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import attrs
 
+from benchmarks._measure import OURS, Row, measure_in_rounds
 from tests import ROOT
 from tests.contrib.kits.applications.payments import BALANCE, InDatabase, InFields
 from tests.kits.real_nodes import postgresql
@@ -19,7 +20,6 @@ from tests.kits.real_nodes.clusters import Checkout
 from zlayer_consensus import blocking
 
 from ._clients import Processes
-from ._measure import OURS, Row, measure_in_rounds
 from ._payment_load import CENTS, SCHEMA
 
 __all__ = [

@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from ._measure import Row, measure_in_rounds
+from benchmarks._measure import Row, measure_in_rounds
+
 from ._payments import Bank, Program, in_class, in_postgresql, missing_postgresql
 
 __all__ = ["measure_reads"]

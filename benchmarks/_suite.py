@@ -1,0 +1,116 @@
+"""The parts of the benchmark that need only the toolkit."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+from ._codec import measure_codec
+from ._large_states import measure_large_states
+from ._libraries import LIBRARY_CALLERS, measure_libraries
+from ._log_store import measure_log_store
+from ._measure import Row
+from ._messages import measure_messages
+from ._propose import missing_pysyncobj
+from ._readme import pages
+from ._report import CLUSTER, LATENCIES, MEMORY, Column, as_table, machines, thousands
+from ._toolkit import measure_toolkit
+
+__all__ = ["TABLES", "Suite"]
+
+TABLES: Final[Mapping[str, Sequence[Column]]] = {
+    "libraries": (
+        Column("library", "cluster", 46),
+        Column("syncs", "syncs", 5),
+        *(Column(f"{thousands(count)} at a time", f"per_second_{count}") for count in LIBRARY_CALLERS),
+        Column("after kill -9 (s)", "failover_s"),
+        Column("repeated", "failed"),
+        Column("steal (%)", "steal_percent"),
+    ),
+    "toolkit": (
+        Column("callers", "callers"),
+        Column("at", "at"),
+        Column("commands, transport", "cluster", 22),
+        *LATENCIES,
+    ),
+    "states": (
+        Column("objects", "objects", 9),
+        Column("shape", "shape", 19),
+        CLUSTER,
+        Column("longest write (s)", "longest_s"),
+        Column("50 % (ms)", "p50_ms"),
+        Column("snapshot (s)", "snapshot_s"),
+        Column("size (MB)", "size_mb"),
+        MEMORY,
+    ),
+    "log": (Column("writers", "writers"), *LATENCIES[:3]),
+    "codec": (
+        Column("codec", "cluster", 16),
+        Column("encode (µs)", "encode_us"),
+        Column("decode (µs)", "decode_us"),
+        Column("both (µs)", "both_us"),
+        Column("bytes", "bytes"),
+    ),
+    "messages": (
+        Column("message", "message", 22),
+        Column("bytes", "bytes"),
+        Column("bytes as JSON", "json_bytes"),
+        Column("saved (%)", "saved_percent"),
+    ),
+}
+"""What each part shows."""
+
+
+class Suite:
+    """What is measured, and which files the documentation gets from the results. A subclass can add parts."""
+
+    package = "benchmarks"
+    tables = TABLES
+    printed_only: Sequence[str] = ()
+    """The parts that the manual does not show."""
+    summarized: Sequence[str] = ()
+    """The parts whose rows are too many for the manual."""
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        """Add the options of single parts. These have none."""
+
+    def missing(self) -> list[str]:
+        """Return for each peer why it is left out, or an empty string."""
+        return [missing_pysyncobj()]
+
+    def measure(self, part: str, home: str, options: argparse.Namespace) -> Iterator[Row]:
+        """Measure one part, at full size or quickly."""
+        quick, seconds = options.quick, options.seconds
+        match part:
+            case "libraries":
+                yield from measure_libraries(home, 1 if quick else options.rounds, seconds / 5 if quick else seconds)
+            case "toolkit":
+                yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds, options.against)
+            case "states":
+                yield from measure_large_states(home, 20_000 if quick else 1_000_000, options.against)
+            case "log":
+                yield from measure_log_store(home, options.rounds, seconds / 5 if quick else seconds)
+            case "codec":
+                yield from measure_codec(options.rounds)
+            case "messages":
+                yield from measure_messages()
+
+    def render(self, results: Mapping[str, Any]) -> dict[str, str]:
+        """Return the files that the documentation includes, by their names."""
+        files = {"machines.csv": machines(results)}
+        for part, columns in self.tables.items():
+            if part not in (*self.summarized, *self.printed_only):
+                rows = results.get(part, {}).get("rows")
+                files[f"{part}.csv"] = as_table(
+                    columns, rows or [{}]
+                )  # a table needs a row, even before its measurement
+        return files
+
+    def pages(self, results: Mapping[str, Any]) -> dict[Path, str]:
+        """Return the text of each page that has figures in it.
+
+        :raises LookupError: if a result is missing.
+        """
+        return pages(results)

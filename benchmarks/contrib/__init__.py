@@ -1,0 +1,1 @@
+"""The benchmarks whose load is the key-value store or a class."""
