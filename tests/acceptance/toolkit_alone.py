@@ -1,14 +1,15 @@
 """Checks that the toolkit works without its applications: ``python -m tests.acceptance.toolkit_alone``.
 
-It copies the project, and deletes every folder called ``contrib``, and the lines that plug the applications
-in. In that copy, every module has to import, and the demo has to pass. Of the tests of ``raft``, ``storage``,
-``network`` and ``node``, the quick ones have to pass, and the slow ones have to load.
+It copies the project, and deletes every folder called ``contrib``, and the lines that plug the applications in. In that
+copy, every module of the toolkit has to import, and so have the long tests and the benchmarks. The demo, a seed of the
+simulator, one of the promises, and all quick tests have to pass, and the slow tests have to load.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -17,9 +18,11 @@ from tempfile import TemporaryDirectory
 
 from tests import ROOT
 
-_COPIED_FOLDERS = ("zlayer_consensus", "twisted", "tests", "examples", "docs")
+_COPIED_FOLDERS = ("zlayer_consensus", "twisted", "tests", "benchmarks", "examples", "docs", ".ci")
+_COPIED_FILES = ("*.md", "*.toml", "*.cfg", "*.txt", "*.in", "LICENSE", "Makefile")
 _LINE_THAT_NAMES_ONE = re.compile(r'^    .*"zlayer_consensus\.contrib\..*\n', re.MULTILINE)
-_CENTRAL_TESTS = ("tests/raft", "tests/storage", "tests/network", "tests/node")
+_QUICK_SEED = 4
+"""Of the promises. It has a deploy, a transfer, timers and live queries."""
 
 _IMPORT_EVERYTHING = """
 import importlib, os, pkgutil
@@ -33,6 +36,10 @@ for name in ["zlayer_consensus", *names]:
         for exported in getattr(module, "__all__", ()):
             getattr(module, exported)
 print(len(names), "modules import without the applications")
+
+for package in ("tests.acceptance", "benchmarks"):
+    for each in pkgutil.iter_modules(importlib.import_module(package).__path__):
+        importlib.import_module(f"{package}.{each.name}")
 """
 
 
@@ -42,30 +49,38 @@ def copy_without_applications(copy: Path) -> None:
         shutil.copytree(
             ROOT / folder, copy / folder, ignore=shutil.ignore_patterns("contrib", "_build", "dropin.cache")
         )
-    for file in ("pyproject.toml", "setup.cfg", "constraints.txt", "Makefile", "README.md", "ARCHITECTURE.md"):
-        shutil.copyfile(ROOT / file, copy / file)
+    for pattern in _COPIED_FILES:
+        for file in ROOT.glob(pattern):
+            shutil.copyfile(file, copy / file.name)
 
     plugins = copy / "zlayer_consensus" / "_plugins.py"
     text = plugins.read_text(encoding="utf-8")
     plugins.write_text(_LINE_THAT_NAMES_ONE.sub("", text), encoding="utf-8")
 
 
-def _run_python(copy: Path, *arguments: str) -> None:
-    """Run Python so that it finds the copy before the installed project."""
+def _run(copy: Path, *command: str) -> None:
+    """Run a command in which Python finds the copy before the installed project."""
     environment = {**os.environ, "PYTHONPATH": str(copy)}
-    done = subprocess.run([sys.executable, *arguments], cwd=copy, env=environment, check=False)
+    done = subprocess.run(command, cwd=copy, env=environment, check=False)
     if done.returncode != 0:
-        sys.exit("FAILED: the toolkit needs one of its applications")
+        sys.exit(f"FAILED without the applications: {shlex.join(command)}")
+
+
+def _make(copy: Path, *arguments: str) -> None:
+    """Make a target with the environment of this process, in which nothing may be installed."""
+    _run(copy, "make", "--old-file=venv", "--old-file=install", f"VENV={sys.prefix}", *arguments)
 
 
 def main() -> None:
     with TemporaryDirectory(prefix="zconsensus-alone-") as directory:
         copy = Path(directory)
         copy_without_applications(copy)
-        _run_python(copy, "-c", _IMPORT_EVERYTHING)
-        _run_python(copy, "-m", "zlayer_consensus.cli", "--help")
-        _run_python(copy, "examples/demo/demo.py")
-        _run_python(copy, "-m", "pytest", "--quiet", "--no-header", *_CENTRAL_TESTS)
+        _run(copy, sys.executable, "-c", _IMPORT_EVERYTHING)
+        _run(copy, sys.executable, "-m", "zlayer_consensus.cli", "--help")
+        _make(copy, "demo")
+        _make(copy, "soak", "SEEDS=1..1")
+        _make(copy, "promises", f"SEEDS={_QUICK_SEED}")
+        _make(copy, "test")  # it collects the slow tests, too
 
 
 if __name__ == "__main__":
