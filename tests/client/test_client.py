@@ -150,10 +150,10 @@ class FailOverTests(KeysClientTestCase):
         """A member that waits for a leader must give up before the client's timeout, so the caller learns the cause."""
         self.cluster.down = {TWO, THREE}
 
-        def read_state(_read: Any, timeout: float | None = None, **_options: Any) -> Deferred[Any]:
+        def read_index(timeout: float | None = None, **_options: Any) -> Deferred[Any]:
             return deferLater(self.clock, timeout or 5.0).addCallback(lambda _: Failure(NotLeader()))
 
-        with patch.object(self.node, "read_state", read_state):
+        with patch.object(self.node, "read_index", read_index):
             for seconds in (1, 7, 10):
                 self.error(NotLeader, self.client.get(b"a", timeout=seconds), seconds)
                 self.error(NotLeader, self.client.scan(b"a", timeout=seconds), seconds)
