@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
@@ -11,35 +10,20 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from tests.kits.threads import in_thread
-from zlayer_consensus import aio, blocking
-from zlayer_consensus._adapters.reactor import private_reactor
+from tests.kits.web import drivers
 from zlayer_consensus.contrib import kv
+from zlayer_consensus.contrib.kv import aio as kv_aio
+from zlayer_consensus.contrib.kv import blocking as kv_blocking
 
-DRIVERS: Final = ("twisted", "blocking", "asyncio")
+DRIVERS: Final = drivers.DRIVERS
 
 
-class Driven:
-    """A client that runs in other threads. Its methods block; :meth:`start` does not."""
+class Driven(drivers.Driven):
+    """A client of the store that runs in other threads."""
 
-    def __init__(self, driver: str, addresses: Sequence[str], **options: Any) -> None:
-        self.driver = driver
-        self.client: Any
-        if driver == "twisted":
-            self.client = kv.KeyValueClient(private_reactor(), addresses, **options)
-        else:
-            self.client = (aio if driver == "asyncio" else blocking).KeyValueClient(addresses, **options)
-
-    def start(self, name: str, *args: Any, **kwargs: Any) -> Future[Any]:
-        """Start a call. Cancelling the future cancels it, unless it blocks a thread."""
-        call = partial(getattr(self.client, name), *args, **kwargs)
-        if self.driver == "blocking":
-            return in_thread(call)
-        awaitable = call() if self.driver == "asyncio" else private_reactor().acall(call)
-        return asyncio.run_coroutine_threadsafe(awaitable, _loop())
-
-    def __getattr__(self, name: str) -> Callable[..., Any]:
-        return lambda *args, **kwargs: self.start(name, *args, **kwargs).result(120)
+    twisted = kv.KeyValueClient
+    blocking = kv_blocking.KeyValueClient
+    aio = kv_aio.KeyValueClient
 
 
 class WithDeferreds:
@@ -71,13 +55,3 @@ def twisted_client(driver: str, reactor: Any, addresses: Sequence[str], **option
         return kv.KeyValueClient(reactor, addresses, **options)
     client: Any = WithDeferreds(reactor, Driven(driver, addresses, **options))
     return client  # type: ignore[no-any-return]
-
-
-_loops: list[asyncio.AbstractEventLoop] = []
-
-
-def _loop() -> asyncio.AbstractEventLoop:
-    if not _loops:
-        _loops.append(asyncio.new_event_loop())
-        in_thread(_loops[0].run_forever)
-    return _loops[0]
