@@ -20,7 +20,7 @@ from tests.kits.cli import flip, records, segments
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
 from zlayer_consensus.cli._log._replay import _values
-from zlayer_consensus.cli._output import plain
+from zlayer_consensus.cli._plain import plain
 from zlayer_consensus.errors import SessionSequenceReused
 from zlayer_consensus.node import CommandApplied, ConsensusNode, TimerFired
 
