@@ -47,7 +47,7 @@ html_show_sphinx = False
 
 
 PACKAGE = "zlayer_consensus"
-_DIRECTIVES = re.compile(r"^\.\. (auto\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
+_DIRECTIVES = re.compile(r"^\.\. (auto(?!method)\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
 _listed = run_path(str(Path(__file__).parent.parent / "tests" / "project" / "_public_names.py"))
 public_names, is_provisional = _listed["public_names"], _listed["is_provisional"]
