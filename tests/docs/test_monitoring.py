@@ -157,13 +157,13 @@ class DashboardTests(SynchronousTestCase):
 class PrometheusTests(PrometheusTestCase):
     def send_requests(self) -> None:
         """Send a write, a read and an invalid request to the cluster."""
-        url = f"https://{self.cluster.nodes[1].client_address}/v1/keys/"
+        url = f"https://{self.cluster.nodes[1].client_address}/v1/"
         headers = {"Authorization": "Bearer " + "t" * 32}
-        for method, key in (("PUT", "key"), ("GET", "key"), ("GET", "")):
+        for method, path in (("PUT", "keys/key"), ("GET", "keys/key"), ("GET", "unknown")):
             body = b"value" if method == "PUT" else None
             with (
                 contextlib.suppress(HTTPError),
-                urlopen(Request(url + key, body, headers, method=method), context=self.context),
+                urlopen(Request(url + path, body, headers, method=method), context=self.context),
             ):
                 pass
 

@@ -217,6 +217,6 @@ class DocumentedOptionTests(SynchronousTestCase):
                     found = CliRunner().invoke(program, [*words, "--help"])
                     self.assertEqual(found.exit_code, 0, f"{page}: {command}: {found.output}")
                 for target in re.findall(r"^make (?:[A-Z]+=\S+ )*([a-z]+)", command):
-                    self.assertIn(f"\n{target}: ", makefile, f"{page}: {command}")
+                    self.assertTrue(re.search(rf"(?m)^{target}::? ", makefile), f"{page}: {command}")
                 for module in re.findall(r"python3? -m ([\w.]+)", command):
                     self.assertIsNotNone(find_spec(module), f"{page}: {command}")
