@@ -45,37 +45,7 @@ def async_generator(
     return named_like(original, method, "{}")
 
 
-def blocking_iterator(
-    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]],
-) -> Callable[Concatenate[Any, _P], Iterator[_T]]:
-    """Return a method for a ``Proxy``, which iterates over that of its target, on the private reactor."""
-
-    @raises_if_resumed
-    def method(self: Any, /, *args: Any, **kwargs: Any) -> Iterator[_T]:
-        reactor = self._reactor
-        source = getattr(self._target, original.__name__)(*args, **kwargs)
-        while items := reactor.call(lambda: _take(source)):
-            yield items[0]
-
-    return named_like(original, method)
-
-
-def async_iterator(
-    original: Callable[Concatenate[Any, _P], AsyncIterator[_T]],
-) -> Callable[Concatenate[Any, _P], AsyncIterator[_T]]:
-    """Like :func:`blocking_iterator`, for asyncio."""
-
-    @raises_if_resumed
-    async def method(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[_T]:
-        reactor = self._reactor
-        source = getattr(self._target, original.__name__)(*args, **kwargs)
-        while items := await reactor.acall(lambda: _take(source)):
-            yield items[0]
-
-    return named_like(original, method)
-
-
-async def _take(source: AsyncIterator[_T]) -> list[_T]:
+async def take_next(source: AsyncIterator[_T]) -> list[_T]:
     """Return the next item in a list, which is empty at the end."""
     async for item in source:
         return [item]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from typing import Any, Final, Self, TypeVar
 
@@ -15,7 +15,8 @@ from ...._util.functions import with_fields_of
 from ....errors import ConsensusError
 from ... import kv
 from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._adapters.iterators import async_iterator
+from .._adapters.iterators import take_next
+from .._client._iterators import raises_if_resumed
 from .._errors import LockLost
 
 _T = TypeVar("_T")
@@ -192,7 +193,16 @@ class Election(BaseElection):
     proclaim = async_method(kv.Election.proclaim)
     resign = async_method(kv.Election.resign)
     leader = async_method(kv.Election.leader)
-    observe = async_iterator(kv.Election.observe)
+
+    @raises_if_resumed
+    async def observe(self) -> AsyncIterator[kv.KeyValue | None]:
+        """Iterate over the results of :meth:`leader`: the present one, and then each time that it has changed.
+
+        A state that lasts only briefly may be left out. While the cluster is not available, the iteration waits.
+        """
+        source = self._target.observe()
+        while items := await self._reactor.acall(lambda: take_next(source)):
+            yield items[0]
 
     @with_fields_of(kv.Election.campaign)
     async def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Self
 
 from ...._adapters.methods import bind, blocking_method
@@ -9,7 +10,8 @@ from ...._util.functions import with_fields_of
 from ....errors import ConsensusError
 from ... import kv
 from .._adapters.coordination import BaseElection, BaseLease, BaseLock, BaseWatchStream
-from .._adapters.iterators import blocking_iterator
+from .._adapters.iterators import take_next
+from .._client._iterators import raises_if_resumed
 
 
 class WatchStream(BaseWatchStream):
@@ -118,7 +120,16 @@ class Election(BaseElection):
     proclaim = blocking_method(kv.Election.proclaim)
     resign = blocking_method(kv.Election.resign)
     leader = blocking_method(kv.Election.leader)
-    observe = blocking_iterator(kv.Election.observe)
+
+    @raises_if_resumed
+    def observe(self) -> Iterator[kv.KeyValue | None]:
+        """Iterate over the results of :meth:`leader`: the present one, and then each time that it has changed.
+
+        A state that lasts only briefly may be left out. While the cluster is not available, the iteration waits.
+        """
+        source = self._target.observe()
+        while items := self._reactor.call(lambda: take_next(source)):
+            yield items[0]
 
     @with_fields_of(kv.Election.campaign)
     def campaign(self, value: bytes | str, *, timeout: float | None = None) -> Lock:
