@@ -232,10 +232,9 @@ class Colour(Enum):
     ],
 )
 def test_model_that_cannot_be_kept_exactly_is_refused_by_name(model: type, text: str) -> None:
+    fields: Any = [("items", list[model], field(default_factory=list))]  # type: ignore[valid-type]
     with pytest.raises(TypeError, match=text):
-        Cluster(
-            make_dataclass("App", [("items", list[model], field(default_factory=list))], bases=(replicated.Replicated,))
-        )  # type: ignore[valid-type]
+        Cluster(make_dataclass("App", fields, bases=(replicated.Replicated,)))
 
 
 def test_model_with_a_conversion_of_the_application_is_encoded_without_a_tag() -> None:
