@@ -19,8 +19,6 @@ from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus.errors import ApplyFailed, CannotReplay, NoLog, TypesChanged
 from zlayer_consensus.storage import RealFileSystem, _history
 
-Seats = example("seats").Seats
-
 
 class ReplayTests(LibraryTestCase):
     def test_plain_state_is_returned_at_the_end_or_before_an_entry(self) -> None:
@@ -73,9 +71,8 @@ class ReplayTests(LibraryTestCase):
             self.cluster.result(self.node.propose(None))
         self.assertEqual(zc.replay(application, self.data), self.node.machine.state)
 
-    def test_class_and_missing_source_and_own_stores_are_refused(self) -> None:
+    def test_missing_source_and_own_stores_are_refused(self) -> None:
         self.assertRaises(NoLog, zc.replay, library.good, self.data)
-        self.assertIn("is a class", str(self.assertRaises(CannotReplay, zc.replay, Seats, self.data)))
         self.data.mkdir()
         (self.data / "own-log-store").write_text("sqlite_log:make")
         self.assertIn("replay a backup", str(self.assertRaises(CannotReplay, zc.replay, library.good, self.data)))
@@ -106,17 +103,9 @@ class RefusalTests(LibraryTestCase):
     def test_other_kind_of_machine_is_refused_with_a_pointer_to_the_replay(self) -> None:
         self.assertRegex(self.refusal(library.good, library.tally), "kind of state has changed.*zc.replay")
 
-    def test_class_in_place_of_a_machine_is_refused_with_a_pointer_to_the_replay(self) -> None:
-        new = zc.Application(Seats)
-        self.assertIn("zc.replay", self.refusal(library.tally.replace(name=new.name), new))
-
     def test_incompatible_types_are_refused_with_a_pointer_to_the_replay(self) -> None:
         new = library.good_2.replace(types=zc.declare_raft_types(library.Lend, int))
         self.assertRegex(self.refusal(library.good, new), "No version may do that.*zc.replay")
-
-    def test_machine_in_place_of_a_class_is_refused_without_it_because_a_class_cannot_be_replayed(self) -> None:
-        old = zc.Application(Seats)
-        self.assertNotIn("zc.replay", self.refusal(old, library.tally.replace(name=old.name)))
 
 
 class RunningNodeTests(LibraryTestCase):

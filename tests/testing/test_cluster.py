@@ -116,7 +116,7 @@ class ClientTests(ClusterTestCase):
             self.assertIn(text, str(self.assertRaises(ValueError, call)))
         wrong: Any
         for wrong in (FunctionStateMachine, {}, lambda disk: None):
-            self.assertIn("or an Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
+            self.assertIn("must be an Application", str(self.assertRaises(TypeError, self.cluster, wrong)))
 
 
 class SimulatedTimeTests(ClusterTestCase):
