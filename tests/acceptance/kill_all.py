@@ -116,7 +116,7 @@ class KillAll:
                 found[key] += 1
             if len(page) < _PAGE:
                 break
-            start = key + "\0"
+            start = page[-1].key.decode() + "\0"
         missing = sorted(expected - set(found))
         if missing:
             raise Violation(f"node {node_id} lost {len(missing)} acknowledged writes, among them {missing[:5]}")
