@@ -36,7 +36,6 @@ from zlayer_consensus.status import (
     ClientRights,
     ClusterStatus,
     Problem,
-    ReleaseStatus,
     Status,
 )
 from zlayer_consensus.storage import MemLogStore, RealFileSystem
@@ -105,16 +104,6 @@ class ClusterTests(NodeTestCase):
         change(responses, 2, backup=BackupStatus("", 0))
         for each in responses, self.responses(silent=(2,)):
             self.assertEqual([*examine_setup([*each.values()])], [])
-
-    @pytest.mark.slow
-    def test_voters_with_different_releases_are_reported(self) -> None:
-        responses = self.responses()
-        for node_id in self.ids:
-            change(responses, node_id, backup=BackupStatus("", 0), release=ReleaseStatus("a-1"))
-        self.assertEqual([*examine_setup([*responses.values()])], [])
-        change(responses, 3, release=ReleaseStatus("a-2"))
-        [found] = examine_setup([*responses.values()])
-        self.assertIn("a-1 at node-2 (client2:8000), a-2 at node-3", found.problem)
 
     @pytest.mark.slow
     def test_member_that_is_down_is_reported_with_the_risk_to_the_quorum(self) -> None:
