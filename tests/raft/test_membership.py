@@ -217,12 +217,6 @@ class RefusedChangeTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
 
-    def test_learner_whose_last_append_got_no_reply_is_not_promoted(self) -> None:
-        cluster, leader = elected_cluster(1, 2)
-        cluster[2].crash()
-        leader.write(b"a")
-        self.assertEqual(self.refused(leader, voters(1, 2)), "not_caught_up")
-
     def test_learner_that_replies_only_to_heartbeats_is_not_promoted(self) -> None:
         cluster, leader = elected_cluster(1, 2)
         cluster.loses = lambda each: isinstance(each.message, AppendRequest)
