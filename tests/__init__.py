@@ -10,7 +10,7 @@ The other folders are:
 ``processes``
     clusters of real processes.
 ``promises``
-    one application with all features, through simulated minutes of deploys, restarts and floods.
+    a state machine with all features, through simulated minutes of deploys, restarts and floods.
 ``released``
     the files and messages of released versions.
 ``docs``

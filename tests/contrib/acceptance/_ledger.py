@@ -128,12 +128,13 @@ class Ledger:
     """A blocking client for any of the ``KINDS``. The cluster refuses an item that ends with ``!``."""
 
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
-        self._class: Any = {"fields": Fields, "sqlite": Database}.get(kind)
+        classes: dict[str, Any] = {"fields": Fields, "sqlite": Database}
+        self._class: Any = classes.get(kind)
         self._kind = kind
         self.client: Any = (
             kv_blocking.KeyValueClient(addresses, discover=discover)
             if kind == "store"
-            else blocking.ApplicationClient(self._class, addresses, discover=discover)
+            else blocking.ApplicationClient(classes[kind], addresses, discover=discover)
         )
 
     def append(self, item: str, timeout: float | None) -> None:
