@@ -112,7 +112,8 @@ class BatchTests(KeysTestCase):
     def test_oversized_call_fails_without_affecting_its_batch(self) -> None:
         calls = [self.client.put(b"a", bytes(size)) for size in (1, 1, 3 << 20, 1)]
         self.error(ProposalTooLarge, calls.pop(2))
-        self.assertEqual(max(self.result(gatherResults(calls))), 3)
+        versions: list[Any] = self.result(gatherResults(calls))
+        self.assertEqual(max(versions), 3)
 
     def test_only_calls_without_a_reply_are_retried_and_are_sent_unchanged(self) -> None:
         self.delay_results(Delete, 1, count=1)

@@ -70,7 +70,7 @@ class SlowLinkTests(SynchronousTestCase):
         self.protocol.dataReceived(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body))
 
     def upload(self, timeout: float) -> Deferred[Any]:
-        writing = self.client.put(b"a", self.VALUE, timeout=timeout)
+        writing: Deferred[Any] = self.client.put(b"a", self.VALUE, timeout=timeout)
         self.accept()
         self.respond(b'{"session": 5}')
         while self.transport.producer is not None and not self.transport.disconnected:

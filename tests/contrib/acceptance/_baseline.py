@@ -1,7 +1,7 @@
 """
 Measures the event loop's delay in an idle process, as a baseline for the delay that the machine itself causes.
 
-``python -m tests.acceptance._baseline`` prints one line per second until it is killed: the longest delay in
+``python -m tests.contrib.acceptance._baseline`` prints one line per second until it is killed: the longest delay in
 that second, in milliseconds, measured by the same probe that the nodes use.
 """
 

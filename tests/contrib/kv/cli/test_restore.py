@@ -8,7 +8,7 @@ from tests import ROOT
 from tests.kits.cli import CliTestCase
 from zlayer_consensus.daemon._config._parser import load_config
 
-BACKUP = ROOT / "tests" / "released" / "0.9.0" / "kv" / "state.backup"
+BACKUP = ROOT / "tests" / "contrib" / "released" / "0.9.0" / "kv" / "state.backup"
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from zlayer_consensus.contrib.replicated._evaluating_machine import Evaluation
 from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-RELEASES = ROOT / "tests" / "released"
+RELEASES = ROOT / "tests" / "contrib" / "released"
 TABLES = """
 CREATE TABLE t (id INTEGER PRIMARY KEY, value);
 CREATE TABLE child (parent REFERENCES t ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED);
