@@ -99,7 +99,7 @@ def test_keywords_and_super_survive_a_decorator_that_makes_the_class_again(decor
 
 def test_error_after_a_rename_says_which_name_to_write() -> None:
     with Cluster(Names, 1) as cluster:
-        with pytest.raises(WrongApplication, match="write name='Names'"):
+        with pytest.raises(WrongApplication, match="give it name='Names'"):
             cluster.restart(1, type("Renamed", (Names,), {}))
         cluster.restart(1, type("Renamed", (Names,), {}, name="Names"))
         assert cluster.propose(Names.add("anna")) == 1
