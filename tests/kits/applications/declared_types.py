@@ -131,4 +131,5 @@ KINDS_AND_VALUES: list[tuple[Any, Any]] = [
 def record(name: str = "Hit", /, **fields: Any) -> Any:
     """Return a dataclass; a field is a type, or a type and a default."""
     declared = [(key, *each) if type(each) is tuple else (key, each) for key, each in fields.items()]
-    return dataclasses.make_dataclass(name, declared, kw_only=True, frozen=True)
+    # Without a docstring, dataclasses prints the defaults to make one, which fails for a huge integer.
+    return dataclasses.make_dataclass(name, declared, namespace={"__doc__": name}, kw_only=True, frozen=True)
