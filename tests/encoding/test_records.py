@@ -450,10 +450,16 @@ def test_refusal_in_the_state_needs_a_text_that_a_restart_does_not_change() -> N
     assert str(through_a_snapshot(Explained, Explained("fig"))) == "fig is sold out"
 
 
-def test_refusal_whose_first_base_takes_the_message_is_refused_but_keeps_that_if_it_is_not_declared() -> None:
+def test_refusal_whose_first_base_takes_the_message_is_refused() -> None:
+    class Denied(PermissionError, DomainError):
+        pass
+
+    with pytest.raises(TypeError, match="put DomainError first among its bases"):
+        declare_raft_types(refusals=Denied)
+
+
+def test_refusal_that_is_not_declared_keeps_the_message_that_its_first_base_takes() -> None:
     class Invalid(ValueError, DomainError):
         pass
 
     assert Invalid("too low").message == "too low"
-    with pytest.raises(TypeError, match="put DomainError first among its bases"):
-        declare_raft_types(refusals=Invalid)
