@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster, ZLayer
+from tests.contrib.kits.real_nodes.clusters import Store
+from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster
 
 from ._environment import TIMEOUT, Failed, expect, until
 
@@ -25,7 +26,7 @@ def missing() -> str:
 @contextmanager
 def store_with_tls(directory: Path, etcd: bool) -> Iterator[tuple[HttpCluster, Path]]:
     """Run three members that serve clients with TLS; yield them, and the file of their CA."""
-    with (Etcd if etcd else ZLayer)(str(directory), client_tls=True) as store:
+    with (Etcd if etcd else Store)(str(directory), client_tls=True) as store:
         store.wait_ready()
         yield store, directory / "server" / "server" / "authority.pem"
 
