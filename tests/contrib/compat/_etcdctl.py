@@ -124,7 +124,7 @@ class Etcdctl:
 
     def check_locks_with_our_client(self) -> None:
         options = [f"--endpoints={','.join(self._addresses)}", "--only-endpoints", f"--authority={self._authority}"]
-        ours = [sys.executable, "-m", "zlayer_consensus.cli", "lock", *options, "shared", "--"]
+        ours = [sys.executable, "-m", "zlayer_consensus.cli", "kv", "lock", *options, "shared", "--"]
         ours += ["sh", "-c", f"echo held; exec sleep {TIMEOUT}"]
         theirs = [*self._command, "lock", "shared"]
         self._check_exclusion("shared", ours, theirs)
