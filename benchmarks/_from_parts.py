@@ -18,7 +18,7 @@ from twisted.web.server import Site
 import zlayer_consensus as zc
 from zlayer_consensus.network import StreamNetwork, raft_site
 
-from ._outstanding import COMMAND, MAX_ITEMS, Outstanding
+from ._outstanding import MAX_ITEMS, Outstanding, new_command
 
 
 @dataclass(frozen=True)
@@ -113,7 +113,7 @@ def _propose(add: Callable[[Add], Deferred[int]], count: int, seconds: float) ->
     done: Deferred[dict[str, float]] = Deferred()
 
     def propose(applied: Callable[[], None]) -> None:
-        _ = add(Add(COMMAND)).addCallbacks(lambda _: applied(), done.errback)
+        _ = add(Add(new_command())).addCallbacks(lambda _: applied(), done.errback)
 
     Outstanding(propose, count, seconds, done.callback)
     return done

@@ -23,13 +23,13 @@ OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
 class Setup(NamedTuple):
     """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk.
 
-    :param packs: whether it puts the writes of concurrent callers into one command.
+    :param in_readme: whether the README shows it. That has each library as it comes, with one command for each write.
     """
 
     module: str
     settings: str
     syncs: bool
-    packs: bool = False
+    in_readme: bool = True
 
 
 SETUPS: Final = {
@@ -38,8 +38,10 @@ SETUPS: Final = {
     "PySyncObj, with its defaults": Setup("_pysyncobj", "defaults", syncs=False),
     "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),
     "PySyncObj, with its periods at 2 ms": Setup("_pysyncobj", "short-periods", syncs=False),
-    f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, packs=True),
-    "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, packs=True),
+    "PySyncObj, at 2 ms, with a sync added": Setup("_pysyncobj", "synced", syncs=True, in_readme=False),
+    f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, in_readme=False),
+    "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, in_readme=False),
+    "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True, in_readme=False),
 }
 
 

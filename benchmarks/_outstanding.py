@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Callable
 
 from ._measure import summary
 
-__all__ = ["COMMAND", "MAX_ITEMS", "Outstanding"]
+__all__ = ["COMMAND", "MAX_ITEMS", "Outstanding", "new_command"]
 
 COMMAND = bytes(100)
 MAX_ITEMS = 256
 """The most writes in a packed command, for each library. It is the default of ``Batcher``."""
+
+
+def new_command() -> bytes:
+    """Return the value for one write, where libraries are compared.
+
+    Each has its own, because pickle writes an object only once, however often it is in a batch.
+    """
+    return random.randbytes(len(COMMAND))
 
 
 class Outstanding:

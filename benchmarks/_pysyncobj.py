@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import importlib
 import json
+import os
 import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ._outstanding import COMMAND, MAX_ITEMS, Outstanding
+from ._outstanding import MAX_ITEMS, Outstanding, new_command
 
 _SHORT_PERIODS: Final[dict[str, object]] = {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002}
 _SETUPS: Final[dict[str, dict[str, object]]] = {
     "defaults": {},
     "unbatched": {"appendEntriesUseBatch": False},
     "short-periods": _SHORT_PERIODS,
+    "synced": _SHORT_PERIODS,
     "packed": _SHORT_PERIODS,
+    "packed-synced": _SHORT_PERIODS,
 }
+_PACKED: Final = ("packed", "packed-synced")
+_SYNCED: Final = ("synced", "packed-synced")
 
 _Callback = Callable[[Any, int], None]
 """Gets the result of a write, and PySyncObj's code for its error, or 0."""
@@ -55,16 +60,46 @@ class _Packer:
         self.flush()
 
 
+def _sync(path: str) -> None:
+    """Write a file to the disk. On Linux, that includes what was written through ``mmap``."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fdatasync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
 def main(setup: str, journal: str, address: str, *others: str) -> None:
     """Run the node until standard input ends."""
     # Imported by name, because it has no type stubs.
     library: Any = importlib.import_module("pysyncobj")
+    transports: Any = importlib.import_module("pysyncobj.transport")
+
+    class SyncingTransport(transports.TCPTransport):  # type: ignore[misc]
+        """Syncs the journal before a message leaves, so that no member acknowledges entries that are not on its disk.
+
+        PySyncObj has no setting for that. All entries that were added since the last message share one sync.
+        """
+
+        def __init__(self, node: Any, *members: Any) -> None:
+            super().__init__(node, *members)
+            self._node = node
+            self._synced_size = 0
+
+        def send(self, member: Any, message: Any) -> Any:
+            size = self._node._getRaftLogSize()
+            if size != self._synced_size:
+                _sync(journal)
+                self._synced_size = size
+            return super().send(member, message)
 
     class Total(library.SyncObj):  # type: ignore[misc]
         """Counts commands, as the application of the other cluster does."""
 
         def __init__(self) -> None:
-            super().__init__(address, list(others), library.SyncObjConf(journalFile=journal, **_SETUPS[setup]))
+            settings = library.SyncObjConf(journalFile=journal, **_SETUPS[setup])
+            transport = SyncingTransport if setup in _SYNCED else transports.TCPTransport
+            super().__init__(address, list(others), settings, transportClass=transport)
             self.count = self.length = 0
 
         @library.replicated  # type: ignore[untyped-decorator]
@@ -81,7 +116,7 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
             return self.count
 
     total = Total()
-    if setup == "packed":
+    if setup in _PACKED:
         packer = _Packer(total.add_many)
         total.addOnTickCallback(packer.flush)
         add = packer.add
@@ -101,7 +136,7 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
             else:
                 applied()
 
-        add(COMMAND, callback=callback)
+        add(new_command(), callback=callback)
 
     def role() -> str:
         # Without a connection between the followers, a failover would include the time until they try again.

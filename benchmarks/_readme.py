@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from itertools import groupby
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ __all__ = ["contest_cells", "find_row", "pages"]
 
 _README: Final = ROOT / "README.md"
 _MANUAL_PAGES: Final = (ROOT / "docs/tutorials/toolkit.rst", ROOT / "docs/concepts/performance.rst")
-"""The pages that say, like the README, how much faster streams are."""
+"""The pages that say how much faster streams are."""
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
@@ -27,8 +26,8 @@ def pages(results: Mapping[str, Any]) -> dict[Path, str]:
 
     :raises LookupError: if a result is missing.
     """
-    texts = {path: _with_gain_of_streams(path, results) for path in (_README, *_MANUAL_PAGES)}
-    texts[_README] = _with_table(texts[_README], _beside_libraries(results))
+    texts = {path: _with_gain_of_streams(path, results) for path in _MANUAL_PAGES}
+    texts[_README] = _with_table(_README.read_text(encoding="utf-8"), _beside_libraries(results))
     return texts
 
 
@@ -61,7 +60,7 @@ def find_row(results: Mapping[str, Any], part: str, cluster: str = "", **values:
 
 def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
     find_row(results, "libraries", "PySyncObj")  # without it, there is nothing to compare
-    rows: list[Row] = results["libraries"]["rows"]
+    rows = [row for row in results["libraries"]["rows"] if SETUPS[row["cluster"]].in_readme]
 
     headings = [
         "A state machine on three processes, with the callers at the leader",
@@ -70,17 +69,12 @@ def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
         *(f"{count:,}" for count in LIBRARY_CALLERS[1:]),
         "Seconds until a write after `kill -9`",
     ]
-    lines = [headings, ["---"] * len(headings)]
-
-    # The rows that pack compete only with each other, and so do the others.
-    for _, group in groupby(rows, lambda row: SETUPS[row["cluster"]].packs):
-        lines += _lines_of_libraries(list(group))
-    return lines
+    return [headings, ["---"] * len(headings), *_lines_of_libraries(rows)]
 
 
 def _lines_of_libraries(rows: Sequence[Row]) -> list[list[str]]:
     # The rows name classes, a function and a setting, which the README shows as code.
-    code = r"\b(\w+Network|Site|Batcher|raft_site|\w+=\w+)\b"
+    code = r"\b(\w+Network|Site|raft_site|\w+=\w+)\b"
     columns = [
         [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
         [row["syncs"] for row in rows],
