@@ -11,8 +11,9 @@ import pytest
 from zope.interface.interface import InterfaceClass, Method
 
 import zlayer_consensus as zc
+from tests import DOCS
 from tests.kits.docstrings import run_example
-from zlayer_consensus import blocking, testing
+from zlayer_consensus import blocking, raft, testing
 from zlayer_consensus._util.functions import with_fields_of
 
 from ._public_names import is_provisional, public_names, statuses
@@ -96,12 +97,11 @@ def test_applications_and_programs_without_twisted_have_no_stable_name() -> None
                 assert is_provisional(value), f"{module}.{name}"
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/tutorials/toolkit.rst"])
-def test_first_examples_use_only_stable_names(page: str) -> None:
-    text = (Path(__file__).parents[2] / page).read_text(encoding="utf-8")
-    used = set(re.findall(r"\bzc\.(\w+)", text))
-    assert "ConsensusNode" in used
-    assert [name for name in sorted(used) if is_provisional(getattr(zc, name))] == []
+def test_page_for_the_authors_of_drivers_names_no_private_class_of_the_core() -> None:
+    text = (DOCS / "howto" / "core.rst").read_text(encoding="utf-8")
+    classes = {name for name in re.findall(r"``([A-Z]\w+)", text) if hasattr(raft, name)}
+    assert "RaftCore" in classes
+    assert classes - {*public_names()[raft.__name__], *public_names()[zc.__name__]} == set()
 
 
 def test_errors_that_stable_callables_raise_are_stable() -> None:
