@@ -5,6 +5,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 SMALL_STAMP := $(VENV)/.installed-small
+DOCS_STAMP := $(VENV)/.installed-docs
 PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # Many container images set it. Each of the processes that the tests start would then compile the sources again.
@@ -16,17 +17,19 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
 
-# The full installation includes the small one, so it is used if it exists.
+# The full installation includes the smaller ones, so it is used if it exists.
 install: $(or $(wildcard $(STAMP)),$(SMALL_STAMP)) ## Make .venv with only the project and pytest, for a first program
 
 venv: $(STAMP) ## Make .venv with the project and all its tools (PYTHON=... chooses the interpreter)
 
 $(SMALL_STAMP): PACKAGES := --editable . pytest
+# The reference imports the modules that it describes, and some of them need an extra.
+$(DOCS_STAMP): PACKAGES := --editable '.[quic,sqlite]' furo sphinx
 $(STAMP): PACKAGES := --editable '.[dev]'
 
 # Again only when a file changes that says what is installed. Most modules are never imported, so none is compiled yet.
 # An existing environment keeps its interpreter: venv would combine that with the standard library of another one.
-$(SMALL_STAMP) $(STAMP): setup.cfg pyproject.toml constraints.txt
+$(SMALL_STAMP) $(DOCS_STAMP) $(STAMP): setup.cfg pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
 	    echo "$(PYTHON) is missing or older than 3.11; name another one: make PYTHON=python3.12 ..." >&2; exit 1; }
 	@$(PYTHON) -c 'import ensurepip, venv' || { \
@@ -47,7 +50,7 @@ format: venv ## Format the code, and fix what the linter can fix
 	@$(BIN)/ruff check --fix
 	@$(BIN)/ruff format
 
-docs: venv ## Build the documentation into docs/_build/html; a warning is an error
+docs: $(or $(wildcard $(STAMP)),$(DOCS_STAMP)) ## Build the documentation into docs/_build/html; a warning is an error
 	@$(BIN)/sphinx-build --quiet --fail-on-warning --keep-going --builder html docs docs/_build/html
 
 PYTEST := $(BIN)/python -m pytest --quiet --no-header --numprocesses auto --dist worksteal

@@ -107,6 +107,12 @@ class MakefileTests(SynchronousTestCase):
     def test_demo_installs_nothing_after_the_checks(self) -> None:
         self.assertEqual(self.make("test", "demo", "install"), [".[dev]"])
 
+    def test_manual_installs_only_its_own_tools_and_only_once(self) -> None:
+        self.assertEqual(self.make("docs", "docs"), [".[quic,sqlite] furo sphinx"])
+
+    def test_checks_build_the_manual_without_a_second_installation(self) -> None:
+        self.assertEqual(self.make("check", "docs"), [".[dev]"])
+
     def test_makefile_uses_no_features_newer_than_gnu_make_3_81(self) -> None:
         """macOS ships GNU Make 3.81."""
         newer = r"(?m)--output-sync|--trace|\.ONESHELL|\.SHELLFLAGS|\$\((file|let|intcmp) |^\w+ *(!|::)=|&:"
