@@ -156,6 +156,36 @@ class PageTests(BrowserTestCase):
         })()""")
         self.assertGreaterEqual(margin, 5)
 
+    def painted_pixels(self, values: list[int | None]) -> int:
+        """Plots one value for each second, and returns how many pixels have the colour of the line."""
+        script = """(async () => {
+            const figure = document.getElementById('latency').cloneNode(true);
+            figure.querySelector('.plot').replaceChildren();
+            document.getElementById('plots').append(figure);
+            const plot = new plots.Plot(figure, {least: 10, show: () => ''});
+            given[0].forEach((value, second) => plot.add(second, new Map([['accent', value]])));
+            await new Promise(requestAnimationFrame);
+            const canvas = figure.querySelector('canvas');
+            const context = canvas.getContext('2d');
+            const pixels = () => new Uint32Array(context.getImageData(0, 0, canvas.width, canvas.height).data.buffer);
+            const plotted = pixels();
+            // The canvas translates the colour into the value of a pixel.
+            context.fillStyle = getComputedStyle(figure).getPropertyValue('--accent');
+            context.fillRect(0, 0, 1, 1);
+            const [accent] = pixels();
+            figure.remove();
+            return plotted.filter((pixel) => pixel === accent).length;
+        })()"""
+        return int(self.call(script, values))
+
+    def check_rare_samples_are_visible(self) -> None:
+        """A quiet cluster has a latency only for the few seconds in which it had a write."""
+        quiet = [None] * 140
+        self.assertEqual(self.painted_pixels([*quiet, *quiet]), 0)
+        self.assertGreaterEqual(self.painted_pixels([*quiet, 5, *quiet]), 12)
+        self.assertGreaterEqual(self.painted_pixels([*quiet, 5, 5, *quiet]), 12)
+        self.assertGreaterEqual(self.painted_pixels([*quiet, 5]), 12)
+
     def test_page_shows_cluster_state_and_switches_to_another_node_when_its_node_is_killed(self) -> None:
         """One browser session covers the whole page, including the token prompt, the plots and the phone layout."""
         self.open(1)
@@ -175,6 +205,7 @@ class PageTests(BrowserTestCase):
         self.check_quantiles()
         self.check_member_names()
         self.check_labels_fit()
+        self.check_rare_samples_are_visible()
         # For long enough that a sample of each member's history lies between two writes.
         for _ in range(5):
             self.write(leader)

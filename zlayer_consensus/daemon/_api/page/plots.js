@@ -109,13 +109,20 @@ export class Plot {
           stroke: colour(name),
           width: 1.75,
           fill: this.#fill && !at ? colour(`${name}-tint`) : undefined,
-          points: { show: false },
+          points: { show: false, filter: besideGaps, size: 6, fill: colour(name) },
         })),
       ],
       hooks: { setCursor: [(plot) => this.#updateReadout(plot.cursor.idx)] },
     };
     this.#plot = new uPlot(options, this.#data(), this.#container);
   }
+}
+
+/** The indexes of a series' values that get a dot. Between two gaps, a line can be too short to be seen. */
+function besideGaps(plot, series) {
+  const column = plot.data[series];
+  const isGap = (at) => column[at] === null;
+  return [...column.keys()].filter((at) => !isGap(at) && (isGap(at - 1) || isGap(at + 1)));
 }
 
 const ruler = Object.assign(document.createElement("canvas").getContext("2d"), { font: FONT });
