@@ -403,6 +403,14 @@ class DataLossTests(TestCase):
         cluster.advance(0.5)
         self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, [*numbers(5), b"a"]))
 
+    def test_voter_that_loses_its_log_again_catches_up_without_a_second_alarm(self) -> None:
+        cluster = self.wiped()
+        cluster.advance(0.5)
+        cluster[3].disk = Disk()
+        cluster[3].restart()
+        cluster.advance(0.5)
+        self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, numbers(5)))
+
     def test_late_heartbeat_reply_is_not_mistaken_for_data_loss(self) -> None:
         """Only the reply to a heartbeat that was sent after the acknowledgement can show a loss (J-26)."""
         cluster = CoreCluster(3)

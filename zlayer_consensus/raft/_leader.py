@@ -165,7 +165,7 @@ def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: He
 def _check_log_regression(s: State, peer: int, p: Progress, reply: HeartbeatReply) -> None:
     """Check whether the peer's durable log lacks entries that it acknowledged before this heartbeat was sent."""
     has_lost_entries = reply.round > p.match_round and reply.last_index < p.match_index
-    if has_lost_entries and not p.alarmed:
+    if has_lost_entries:
         _distrust(s, peer, p, reply.last_index)
 
 
