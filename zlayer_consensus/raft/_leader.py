@@ -86,7 +86,7 @@ def tick_leader(s: State, leader: LeaderState) -> None:
 
     # There are three reasons to step down: no majority responds, the disk has stalled, or appends do not get through.
     live = live_peers(s, leader) | {s.node_id}
-    if not has_quorum(s.membership, live) and not _sole_voter(s):
+    if not has_quorum(s.membership, live):
         s.become_follower(s.term, None, "no_quorum")
         return
     if s.oldest_write_age() > s.config.election_timeout_max and quorum_without_self(s, leader):
@@ -133,10 +133,6 @@ def _end_bursts(s: State, leader: LeaderState) -> None:
         if leader.open_reads:
             send_round(s, leader)
             _reads.assign(s, leader)
-
-
-def _sole_voter(s: State) -> bool:
-    return s.membership.all_voters == {s.node_id}
 
 
 def on_heartbeat_reply(s: State, peer: int, request: HeartbeatRequest, reply: HeartbeatReply) -> None:
