@@ -10,7 +10,7 @@ import pytest
 from tests.kits.raft.core_cluster import CoreCluster
 from tests.kits.raft.core_scripts import CONFIG
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
-from zlayer_consensus.raft import AppendReply, AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId
+from zlayer_consensus.raft import MAX_INDEX, AppendReply, AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId
 
 
 def entry(term: int, index: int, payload: bytes = b"") -> Entry:
@@ -89,6 +89,11 @@ class LogMatchingTests(TestCase):
                     "token", 2, AppendRequest(term=3, stream=0, seq=0, prev=prev, entries=(), commit=0), cluster.now
                 )
         self.assertEqual((terms(cluster, 1), cluster[1].core.term, cluster[1].core.leader_id), ([1], 1, None))
+
+    def test_follower_refuses_append_that_ends_beyond_the_highest_index(self) -> None:
+        cluster = CoreCluster(3)
+        with self.assertRaises(InvalidMessage):
+            cluster.send_request(1, 2, append(1, (1, MAX_INDEX), 1))
 
     def test_follower_commits_only_entries_verified_by_an_append(self) -> None:
         """Later entries may come from a deposed leader, so neither an append nor a heartbeat commits them (H-24)."""
@@ -180,6 +185,42 @@ class AppendOrderTests(TestCase):
         """The follower receives five appends in every possible order, and a full window in reverse order."""
         for order in (*permutations(range(5)), tuple(reversed(range(8)))):
             self.deliver(order)
+
+    def test_held_appends_are_stored_as_soon_as_the_missing_one_arrives(self) -> None:
+        self.deliver((3, 2, 1, 0))
+
+    def test_appends_of_a_new_stream_are_reordered_from_its_start(self) -> None:
+        """Neither the earlier appends of the old stream nor a late one count towards the new stream."""
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (0, 1), 1))
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (1, 3), 1, stream=1, seq=1)))
+        cluster.send_request(1, 2, append(1, (1, 2), seq=1))
+        self.assertIsNone(cluster.send_request(1, 2, append(1, (1, 4), 1, stream=1, seq=2)))
+
+        cluster.send_request(1, 2, append(1, (1, 2), 1, stream=1, seq=0))
+        self.assertEqual(terms(cluster, 1), [1, 1, 1, 1])
+
+    def test_wait_for_a_missing_append_is_not_shortened_by_an_earlier_gap_or_an_early_tick(self) -> None:
+        cluster = CoreCluster(3)
+        most_of_the_wait = 0.75 * cluster.config.heartbeat_interval
+        cluster.send_request(1, 2, append(1, (1, 2), 1, seq=1))
+        cluster.send_request(1, 2, append(1, (0, 1), 1, seq=0))
+        cluster.sleep(most_of_the_wait)
+
+        cluster.send_request(1, 2, append(1, (1, 4), 1, seq=3))
+        cluster.sleep(most_of_the_wait)
+        cluster[1].input("tick")
+        cluster.send_request(1, 2, append(1, (1, 3), 1, seq=2))
+        self.assertEqual(terms(cluster, 1), [1, 1, 1, 1])
+
+    def test_follower_waits_only_once_for_a_missing_append(self) -> None:
+        """The missing append had no entries, so the stream goes on without it."""
+        cluster = CoreCluster(3)
+        cluster.send_request(1, 2, append(1, (0, 1), 1, seq=1))
+        cluster.sleep(2 * cluster.config.heartbeat_interval)
+        cluster[1].input("tick")
+        cluster.send_request(1, 2, append(1, (1, 2), 1, seq=2))
+        self.assertEqual(terms(cluster, 1), [1, 1])
 
     def test_appends_after_a_missing_one_are_refused_after_a_heartbeat_interval(self) -> None:
         """If an append is lost, the later ones must not wait for it forever."""

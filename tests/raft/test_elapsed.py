@@ -7,7 +7,7 @@ from unittest import TestCase
 import pytest
 
 from tests.kits.raft.core_cluster import CoreCluster, Node
-from tests.kits.raft.core_scripts import elected_cluster
+from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, elected_cluster
 from zlayer_consensus.errors import InvalidMessage
 from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
 
@@ -72,6 +72,39 @@ class ClusterTimeAdvanceTests(TestCase):
         cluster.heal()
         cluster.advance(10.0)
         self.assertLessEqual(record(cluster.leader()), before + 10.0)
+
+    def assert_time_stops(self, cluster: CoreCluster, leader: Node) -> None:
+        """Assert that the cluster time stands still after an election timeout, although the node still leads."""
+        cluster.advance(PAST_ELECTION_TIMEOUT)
+        before = leader.core.advance_time(cluster.now)
+        cluster.advance(1.0)
+        self.assertEqual((leader.core.advance_time(cluster.now), leader.core.leads), (before, True))
+
+    def test_cluster_time_stops_at_a_sole_voter_whose_disk_hangs(self) -> None:
+        cluster, leader = elected_cluster(1)
+        leader.hold_disk = True
+        leader.propose(b"waits")
+        self.assert_time_stops(cluster, leader)
+
+    def test_cluster_time_stops_at_a_sole_voter_whose_disk_is_full(self) -> None:
+        cluster, leader = elected_cluster(1)
+        leader.input("space", True)
+        self.assert_time_stops(cluster, leader)
+
+    def test_cluster_time_stops_while_it_is_held(self) -> None:
+        cluster, leader = elected_cluster(1)
+        leader.core.hold_time(True)
+        self.assert_time_stops(cluster, leader)
+        leader.core.hold_time(False)
+        self.assertAlmostEqual(1.0, self.counted_time(cluster, leader, 1.0), delta=ROUNDING)
+
+    def test_cluster_time_advances_between_entries_only_at_the_leader(self) -> None:
+        cluster, leader = elected_cluster()
+        recorded = record(leader)
+        cluster.settle()
+        cluster.sleep(1.0)
+        self.assertAlmostEqual(recorded + 1.0, leader.core.advance_time(cluster.now) / 1000, delta=ROUNDING)
+        self.assertEqual(recorded, cluster[2].core.advance_time(cluster.now) / 1000)
 
     def test_clock_jump_adds_at_most_one_election_timeout_to_cluster_time(self) -> None:
         """The clock jumps when a suspended machine resumes, for example."""

@@ -7,9 +7,10 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, add_learners, elected_cluster, vote
 from zlayer_consensus.raft import (
+    Effects,
     HeartbeatRequest,
     LogId,
     Role,
@@ -43,6 +44,18 @@ class ElectionTests(TestCase):
             cluster.advance(seconds)
             cluster[1].sync(1)
             self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
+
+    def test_single_node_does_not_give_up_its_election_at_a_tick_that_it_did_not_ask_for(self) -> None:
+        cluster = CoreCluster(1)
+        cluster[1].input("tick")
+        cluster.sleep(PAST_ELECTION_TIMEOUT)
+        cluster[1].input("tick")
+        cluster[1].sync()
+        self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
+
+    def test_leader_that_is_asked_to_campaign_keeps_leading(self) -> None:
+        _, leader = elected_cluster(3)
+        self.assertEqual(leader.input("campaign"), Effects())
 
     def test_learner_forgets_a_silent_leader(self) -> None:
         """A learner does not campaign, but it must not send clients to a leader that is gone."""
@@ -160,6 +173,18 @@ class ElectionTests(TestCase):
             )
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.PRE_CANDIDATE, 0))
 
+    def test_pre_vote_from_before_a_failed_election_is_ignored_in_the_next_campaign(self) -> None:
+        cluster = CoreCluster(3)
+        cluster[1].input("campaign")
+        cluster.deliver(*cluster.sent(VoteRequest))
+        timely, late = cluster.sent(VoteReply)
+        cluster.deliver(timely)
+        self.assertEqual(cluster[1].role, Role.CANDIDATE)
+
+        cluster[1].input("campaign")
+        cluster.deliver(late)
+        self.assertEqual(cluster[1].role, Role.PRE_CANDIDATE)
+
     def test_votes_of_an_earlier_campaign_are_ignored(self) -> None:
         """A vote for the previous campaign must not elect the candidate in the current one (J-03)."""
         cluster = CoreCluster(3, enable_prevote=False)
@@ -183,6 +208,38 @@ class ElectionTests(TestCase):
             self.assertEqual([each.target for each in cluster.sent(VoteRequest)], [voter])
 
 
+class ElectionTimerTests(TestCase):
+    """A voter leaves the others an election timeout in which to become the leader, or to show that they lead."""
+
+    def assert_waits(self, node: Node) -> None:
+        cluster = node.cluster
+        self.assertGreater(node.core.next_wake or 0.0, cluster.now)
+        cluster.cut()
+        cluster.advance(0.9 * cluster.config.election_timeout_min)
+        self.assertEqual(node.role, Role.FOLLOWER)
+
+    def test_voter_waits_after_the_bootstrap(self) -> None:
+        cluster = CoreCluster(3)
+        self.assert_waits(cluster[1])
+
+    def test_voter_waits_after_a_restart(self) -> None:
+        cluster = CoreCluster(3)
+        cluster[1].restart()
+        self.assert_waits(cluster[1])
+
+    def test_voter_waits_after_it_has_granted_a_vote(self) -> None:
+        cluster = CoreCluster(3)
+        cluster.sleep(cluster.config.election_timeout_min)
+        self.assertTrue(cluster.send_request(1, 2, vote(1)).granted)
+        self.assert_waits(cluster[1])
+
+    def test_leader_waits_after_a_candidate_that_it_refuses_has_deposed_it(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.advance(1.0)
+        self.assertFalse(cluster.send_request(1, 2, vote(2, transfer=True)).granted)
+        self.assert_waits(leader)
+
+
 class PreVoteTests(TestCase):
     def test_pre_vote_changes_no_state(self) -> None:
         """A pre-vote writes nothing, changes no term or vote, and does not reset the voter's timer (H-06, J-03)."""
@@ -202,6 +259,28 @@ class PreVoteTests(TestCase):
             cluster.send_request(2, 1, vote(2, LogId(1, 2), pre=True)),
             VoteReply(term=5, campaign=1, pre_vote=True, granted=False),
         )
+
+    def test_pre_vote_is_refused_by_a_voter_that_has_reached_the_term_of_the_election(self) -> None:
+        """That voter may have voted in the term already."""
+        cluster = CoreCluster(3, logs={}, terms={2: 1})
+        cluster[1].input("campaign")
+        cluster.deliver(*cluster.sent(VoteRequest))
+        granted = {each.source: each.message.granted for each in cluster.sent(VoteReply)}
+        self.assertEqual(granted, {2: False, 3: True})
+
+    def test_election_after_a_pre_vote_does_not_depose_a_live_leader(self) -> None:
+        """Only the election of a leadership transfer may do that (H-09)."""
+        cluster, leader = elected_cluster(3)
+        cluster[3].input("campaign")
+        request = cluster.sent(VoteRequest, 3, 2)[0].message
+        cluster[3].input(
+            "response", 2, request, VoteReply(term=1, campaign=request.campaign, pre_vote=True, granted=True)
+        )
+        cluster[3].sync()
+        self.assertEqual(cluster[3].role, Role.CANDIDATE)
+
+        cluster.deliver(*cluster.sent(VoteRequest))
+        self.assertEqual((leader.role, cluster[2].core.leader_id), (Role.LEADER, 1))
 
     def test_node_with_newer_log_but_older_term_is_elected(self) -> None:
         """Node 2 has the newer log. It learns the newer term from the refusal of node 1, and then wins (H-07, J-04)."""
@@ -288,6 +367,17 @@ class PreVoteTests(TestCase):
 
 
 class BootstrapTests(TestCase):
+    def test_node_without_a_configuration_does_nothing_at_a_tick(self) -> None:
+        blank = CoreCluster(1).add_blank(2)
+        self.assertEqual(blank.input("tick"), Effects())
+
+    def test_renamed_node_is_the_member_with_its_new_id(self) -> None:
+        cluster = CoreCluster(3)
+        core = cluster.add_blank(4).core
+        core.rename(3)
+        core.bootstrap(cluster.membership, cluster.now)
+        self.assertEqual((core.node_id, core.role), (3, Role.FOLLOWER))
+
     def test_bootstrap_refuses_a_log_that_is_not_empty(self) -> None:
         """An initial configuration must never overwrite an existing log."""
         cluster = CoreCluster(3)

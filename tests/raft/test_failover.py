@@ -8,7 +8,7 @@ from unittest import TestCase
 import pytest
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import elected_cluster, vote
+from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, elected_cluster, vote
 from zlayer_consensus.raft import AppendRequest, HeartbeatRequest, LogId, Role, VoteReply, VoteRequest
 
 SOON = 0.5
@@ -62,15 +62,16 @@ class FailoverTests(TestCase):
         self.assert_elected(cluster, term)
 
     def test_refused_pre_vote_is_retried_during_failover(self) -> None:
-        """The requests of node 3 are lost, so a leader is elected only if node 2 repeats its refused pre-vote."""
-        cluster, leader = elected_cluster()
-        term = leader.core.term
-        leader.crash()
-        cluster.loses = lambda each: each.source == 3 and isinstance(each.message, VoteRequest)
-        report_leader_down(cluster, 2)
-        cluster.advance(0.1)
-        report_leader_down(cluster, 3)
-        self.assert_elected(cluster, term)
+        """The requests of the others are lost, so a leader is elected only if node 2 repeats its refused pre-vote."""
+        for size in (3, 5):
+            cluster, leader = elected_cluster(size)
+            term = leader.core.term
+            leader.crash()
+            cluster.loses = lambda each: each.source != 2 and isinstance(each.message, VoteRequest)
+            report_leader_down(cluster, 2)
+            cluster.advance(0.1)
+            report_leader_down(cluster, *range(3, size + 1))
+            self.assert_elected(cluster, term)
 
     def test_leader_is_elected_soon_if_last_voter_detects_the_crash_late(self) -> None:
         for size in (3, 4):
@@ -176,6 +177,24 @@ class RivalTests(TestCase):
         self.node.input("tick")
         self.assertIs(self.node.role, Role.PRE_CANDIDATE)
 
+    def answer(self, voter: int, granted: bool) -> None:
+        """Reply to the newest request of node 3 to a voter."""
+        request = self.cluster.sent(VoteRequest, 3, voter)[-1].message
+        reply = VoteReply(self.node.core.term, request.campaign, request.pre_vote, granted)
+        self.node.input("response", voter, request, reply)
+        self.node.sync()
+
+    def split_the_vote(self) -> None:
+        """Let node 3 win its pre-vote, and then be refused so often that it needs the vote of the former leader."""
+        for granted in (True, False):
+            for voter in (4, 5):
+                self.answer(voter, granted)
+        self.assertIs(self.node.role, Role.CANDIDATE)
+
+    def assert_older_log_starts_no_pre_vote(self) -> None:
+        self.assertFalse(self.grants(2, self.older))
+        self.assertEqual(self.node.input("tick").send, ())
+
     def test_of_two_pre_candidates_with_equal_logs_the_one_with_the_higher_id_gives_up(self) -> None:
         self.start_pre_vote()
         self.assertEqual((self.grants(4, self.same), self.node.role), (False, Role.PRE_CANDIDATE))
@@ -198,6 +217,33 @@ class RivalTests(TestCase):
         self.assertNotEqual(self.node.input("tick").send, ())
         self.assertFalse(self.grants(2, self.older))
         self.assertEqual(self.node.input("tick").send, ())
+
+    def test_voter_that_has_granted_a_pre_vote_does_not_compete_with_that_rival(self) -> None:
+        self.assertTrue(self.grants(4, self.same))
+        self.assert_older_log_starts_no_pre_vote()
+
+    def test_voter_that_has_granted_a_vote_does_not_compete_with_that_candidate(self) -> None:
+        self.assertTrue(self.cluster.send_request(3, 4, vote(self.node.core.term + 1, self.same)).granted)
+        self.assert_older_log_starts_no_pre_vote()
+
+    def test_failover_ends_when_the_leader_sends_a_message(self) -> None:
+        self.cluster.send_request(3, 1, HeartbeatRequest(self.node.core.term, commit=0, round=1))
+        self.assert_older_log_starts_no_pre_vote()
+
+    def test_tie_is_broken_by_id_again_after_a_split_vote(self) -> None:
+        self.start_pre_vote()
+        self.split_the_vote()
+        self.start_pre_vote()
+        self.assertFalse(self.grants(4, self.same))
+
+    def test_candidate_waits_for_the_vote_of_the_former_leader_once_the_failover_is_over(self) -> None:
+        """That node may have been restarted meanwhile."""
+        self.cluster.sleep(PAST_ELECTION_TIMEOUT)
+        self.node.input("campaign")
+        self.split_the_vote()
+        self.cluster.sleep(SOON)
+        self.node.input("tick")
+        self.assertIs(self.node.role, Role.CANDIDATE)
 
     def test_request_with_an_older_log_does_not_end_an_election(self) -> None:
         self.start_pre_vote()

@@ -62,6 +62,10 @@ class LateInputTests(TestCase):
         self.leader.write(b"b")
         self.assert_ignored(self.leader, "send_failed", 3, self.append)
 
+    def test_stopped_node_ignores_requests(self) -> None:
+        self.cluster[2].input("stop")
+        self.assert_ignored(self.cluster[2], "request", "token", 3, HeartbeatRequest(term=9, commit=0, round=1))
+
     def test_follower_that_is_asked_for_heartbeats_sends_none(self) -> None:
         self.assert_ignored(self.cluster[2], "heartbeat")
         self.assertIs(self.cluster[2].role, Role.FOLLOWER)

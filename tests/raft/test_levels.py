@@ -7,6 +7,7 @@ from unittest import TestCase
 from tests.kits.raft.core_cluster import CoreCluster
 from tests.kits.raft.core_scripts import elected_cluster, voters
 from zlayer_consensus import ConsensusConfig
+from zlayer_consensus.errors import VersionTooOld
 from zlayer_consensus.raft import (
     FIRST_LEVELS,
     MAX_INDEX,
@@ -54,6 +55,12 @@ class OfferTests(LevelsCase):
         self.assert_levels(NEW, SCHEMA)
         self.assertEqual(self.cluster[4].core.committed_membership.levels, NEW)
         self.assertEqual(self.leader.core.holding_back, ())
+
+    def test_older_release_does_not_start_once_the_levels_have_risen(self) -> None:
+        self.restart()
+        self.leader.snapshot()
+        self.install(1, FIRST_LEVELS)
+        self.assertRaises(VersionTooOld, self.leader.restart)
 
     def test_older_learner_holds_back_the_levels_and_nothing_is_appended(self) -> None:
         self.install(4, FIRST_LEVELS, b"")

@@ -545,6 +545,11 @@ class LargeEntryTests(TestCase):
         leader.sync()
         self.assert_promoted(cluster, leader)
 
+    def test_only_the_leader_knows_that_a_learner_has_caught_up(self) -> None:
+        cluster, leader = elected_cluster(2, 3)
+        self.assertTrue(leader.core.is_caught_up(3))
+        self.assertFalse(cluster[2].core.is_caught_up(3))
+
     def test_learner_may_lack_small_committed_entries_before_large_ones_that_are_not_committed(self) -> None:
         _, leader = elected_cluster(1, 2)
         leader.propose(b"a", b"b", b"c")

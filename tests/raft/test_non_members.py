@@ -170,6 +170,10 @@ class NonMemberLeaderTests(TestCase):
         with self.assertRaises(InvariantBroken):
             cluster.send_request(2, 3, HeartbeatRequest(term=1, commit=0, round=1))
 
+    def test_non_member_cannot_tell_a_follower_that_it_is_distrusted(self) -> None:
+        self.cluster.send_request(2, NON_MEMBER, HeartbeatRequest(term=2, commit=0, round=1, distrusted=True))
+        self.assertFalse(self.cluster[2].core.distrusted)
+
     def test_non_member_contradicting_a_committed_entry_is_refused(self) -> None:
         cluster, last = self.cluster, self.leader.core.last
         forged = Entry.make(last.index, 2, EntryKind.COMMAND, b"forged")

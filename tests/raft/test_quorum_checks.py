@@ -160,6 +160,13 @@ class PauseTests(TestCase):
         cluster.advance(0.0)
         self.assertEqual(cluster[2].core.term, 1)
 
+    def test_paused_sole_voter_campaigns_at_once(self) -> None:
+        """There is no leader whose messages it could wait for."""
+        cluster = CoreCluster(1)
+        cluster.sleep(10.0)
+        cluster.advance(0.0)
+        self.assertEqual(cluster[1].role, Role.LEADER)
+
     def test_paused_leader_steps_down_before_sending_heartbeats(self) -> None:
         """After a pause longer than an election timeout, a leader cannot assume that it has a quorum (H-14)."""
         cluster = CoreCluster(3, leader=1)
@@ -180,6 +187,11 @@ class PauseTests(TestCase):
         wake = cluster[1].core.next_wake
         assert wake is not None
         self.assertAlmostEqual(wake, cluster.now + cluster.config.heartbeat_interval)
+
+    def test_heartbeat_at_an_earlier_time_does_not_make_the_election_timeout_expire(self) -> None:
+        cluster = CoreCluster(3, leader=1)
+        cluster[2].core.request("token", 1, HeartbeatRequest(term=1, commit=0, round=1), cluster.now - 1000.0)
+        self.assertGreater(cluster[2].core.next_wake or 0.0, cluster.now)
 
     def test_clock_that_goes_backwards_is_ignored(self) -> None:
         """A ``now`` that is earlier than the previous one is treated as the previous one (H-14)."""
@@ -230,6 +242,18 @@ class StalledDiskTests(TestCase):
         cluster[1].hold_disk = False
         cluster.advance(1.0)
         self.assertEqual(cluster[3].commands, [b"a"])
+
+    def test_only_a_leader_with_uncommitted_entries_reports_how_long_they_have_waited(self) -> None:
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1)
+        cluster.sleep(1.0)
+        self.assertEqual(leader.core.commit_wait(cluster.now), 0.0)
+
+        cluster[2].hold_disk = True
+        cluster[3].hold_disk = True
+        leader.write(b"waits", seconds=1.0)
+        self.assertAlmostEqual(leader.core.commit_wait(cluster.now), 1.0)
+        self.assertEqual(cluster[2].core.commit_wait(cluster.now), 0.0)
 
     def test_leader_with_a_slow_disk_does_not_step_down(self) -> None:
         """Writes that take less than an election timeout change nothing, however many there are."""

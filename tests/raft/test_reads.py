@@ -382,6 +382,20 @@ class FollowerReadTests(TestCase):
         cluster[2].input("response", 1, new.message, ReadIndexReply(term=1, context=old.message.context, index=1))
         self.assertEqual(set(cluster[2].reads), {"a"})
 
+    def test_reply_from_before_a_restart_does_not_release_a_later_read(self) -> None:
+        """A restarted follower does not use the same contexts again (H-72)."""
+        cluster, leader = elected_cluster(3)
+        cluster[2].input("read", "before")
+        cluster.deliver(*cluster.sent(ReadIndexRequest))
+        (old,) = cluster.sent(ReadIndexReply)
+        cluster[2].restart()
+        leader.write(b"a")
+
+        cluster[2].input("read", "after")
+        (new,) = cluster.sent(ReadIndexRequest)
+        cluster[2].input("response", 1, new.message, old.message)
+        self.assertEqual(cluster[2].reads, {})
+
     def test_read_index_reply_from_another_term_fails_the_read(self) -> None:
         """The term of the reply has to be the follower's term (H-75)."""
         cluster, _ = elected_cluster(3)

@@ -50,6 +50,13 @@ class FullFollowerTests(TestCase):
         self.assertEqual((before, True), (cluster[3].core.last, cluster[1].core.progress()[3].full))
         self.assertEqual(cluster[1].core.last.index, cluster[1].core.commit_index)
 
+    def test_full_follower_does_not_report_success_for_entries_that_it_refuses(self) -> None:
+        cluster, leader = elected_cluster(3)
+        fill_disks(cluster, 3)
+        leader.propose(b"x")
+        reply = cluster.send_request(3, 1, cluster.sent(AppendRequest, 1, 3)[0].message)
+        self.assertEqual((False, True), (reply.success, reply.full))
+
     def test_leader_does_not_flood_a_full_follower_with_appends(self) -> None:
         cluster = with_full_disks(3)
         asked = cluster.delivered[AppendReply]

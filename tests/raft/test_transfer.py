@@ -43,6 +43,18 @@ class TransferTests(TestCase):
         leader.write(b"a")
         self.assertEqual(leader.commands, [b"a"])
 
+    def test_transfer_fails_if_no_leader_is_elected_after_the_old_one_has_stepped_down(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("transfer", "t", 3)
+        cluster.deliver(*cluster.sent(TimeoutNowRequest))
+        cluster.sync()
+        cluster.deliver(*cluster.sent(VoteRequest, 3, 1))
+        self.assertIs(leader.role, Role.FOLLOWER)
+
+        cluster.sleep(cluster.config.election_timeout_max + 0.1)
+        leader.input("tick")
+        self.assertIsInstance(leader.refused["t"], TransferFailed)
+
     def test_transfer_fails_if_the_target_never_catches_up(self) -> None:
         """The transfer times out even if no TimeoutNow was ever sent, and every caller gets the error (H-90, H-93)."""
         cluster, leader = elected_cluster(3)

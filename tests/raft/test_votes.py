@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import CONFIG, elected_cluster, vote
+from tests.kits.raft.core_scripts import CONFIG, elected_cluster, vote, voters
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
 from zlayer_consensus.raft import (
     MAX_TERM,
@@ -55,6 +55,12 @@ class TermTests(TestCase):
         self.assertEqual((cluster[1].core.term, cluster[1].role), (1, Role.LEADER))
         self.assertEqual(cluster.send_request(3, 2, HeartbeatRequest(MAX_TERM, commit=0, round=1)).term, MAX_TERM)
 
+    def test_node_in_the_highest_term_does_not_campaign(self) -> None:
+        """No peer would accept the next term (H-15)."""
+        cluster = CoreCluster(3, logs={}, terms={1: MAX_TERM})
+        cluster[1].input("campaign")
+        self.assertEqual((cluster[1].role, cluster.wire), (Role.FOLLOWER, []))
+
     def test_node_refuses_a_message_from_itself(self) -> None:
         """A wrong address can make a node connect to itself (H-28, J-65)."""
         cluster = CoreCluster(3)
@@ -97,6 +103,21 @@ class VoteTests(TestCase):
         self.assertEqual(cluster.sent(VoteRequest), [])
         cluster[1].sync()
         self.assertEqual({e.target for e in cluster.sent(VoteRequest)}, {2, 3})
+
+    def test_durable_vote_of_an_earlier_campaign_does_not_start_the_requests_of_the_next(self) -> None:
+        """The disk is so slow that the node has campaigned twice before the first write completes (H-01)."""
+        cluster = CoreCluster(3, enable_prevote=False)
+        cluster[1].input("campaign")
+        cluster[1].input("campaign")
+        cluster[1].sync(1)
+        self.assertEqual(cluster.sent(VoteRequest), [])
+        cluster[1].sync(1)
+        self.assertEqual([each.message.term for each in cluster.sent(VoteRequest)], [2, 2])
+
+    def test_candidate_of_an_older_term_does_not_get_the_vote_of_the_current_term(self) -> None:
+        cluster = CoreCluster(3, logs={}, terms={1: 5})
+        self.assertFalse(cluster.send_request(1, 2, vote(4)).granted)
+        self.assertTrue(cluster.send_request(1, 3, vote(5)).granted)
 
     def test_single_node_becomes_leader_only_after_its_own_vote_is_durable(self) -> None:
         """A candidate must not count its own vote while a crash could still lose it (H-01, J-21)."""
@@ -228,6 +249,16 @@ class VoteTests(TestCase):
             with self.assertRaisesRegex(InvariantBroken, "nodes 1 and 2 both lead"):
                 cluster.send_request(3, 2, message)
             self.assertIsNone(cluster[3].core.next_wake)
+
+    def test_second_leader_in_one_term_stops_a_leader_that_is_removing_itself(self) -> None:
+        """It is no longer a member, but it knows that its own claim to the term is true (H-05)."""
+        cluster, leader = elected_cluster(3)
+        leader.change("remove", voters(2, 3))
+        while leader.id in leader.core.membership.members:
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
+        with self.assertRaisesRegex(InvariantBroken, "both lead"):
+            cluster.send_request(1, 2, HeartbeatRequest(leader.core.term, commit=0, round=1))
 
     def test_purging_the_log_keeps_term_and_vote(self) -> None:
         """After a snapshot, a purge and a restart, the node still refuses a second vote in the term (J-02)."""
