@@ -173,7 +173,7 @@ class RivalTests(TestCase):
         return bool(reply.granted)
 
     def start_pre_vote(self) -> None:
-        self.cluster.sleep(0.1)
+        self.cluster.sleep(SOON)
         self.node.input("tick")
         self.assertIs(self.node.role, Role.PRE_CANDIDATE)
 
