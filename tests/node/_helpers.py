@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
@@ -74,6 +74,27 @@ class ForwardSpy:
             lambda each: self.node.raft_service.handle(envelope, each)
         )
         return respond(request).addBoth(ended)
+
+
+class SentRequest(NamedTuple):
+    address: str
+    request: RpcRequest
+    timeout: float
+
+
+def record_requests(cluster: NodeCluster, node: ConsensusNode, kind: type[RpcRequest]) -> list[SentRequest]:
+    """Return a list that collects the requests of one kind that a node sends, whether or not they arrive."""
+    sent: list[SentRequest] = []
+    network = cluster.network.endpoint(node.peer_address)
+    call = network.call
+
+    def record(address: str, envelope: Envelope, request: RpcRequest, timeout: float, *rest: Any) -> Deferred[RpcReply]:
+        if isinstance(request, kind):
+            sent.append(SentRequest(address, request, timeout))
+        return call(address, envelope, request, timeout, *rest)
+
+    cluster.test.patch(network, "call", record)
+    return sent
 
 
 class UpgradeTestCase(SynchronousTestCase):

@@ -18,7 +18,10 @@ from tests.kits.simulated_nodes.node_cluster import (
 )
 from zlayer_consensus.errors import OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.raft import HeartbeatRequest, ReadIndexRequest
 from zlayer_consensus.testing import MemoryNetwork
+
+from ._helpers import record_requests
 
 LARGE = ["set", "k", "x" * 3000]
 
@@ -90,6 +93,35 @@ class LargeRequestTests(NodeTestCase):
         cluster.result(node.propose(["add", "n", 1]))
         self.assertEqual(problems_of(node, "link_failing"), {})
 
+    def test_single_lost_write_is_not_reported_as_failing_link(self) -> None:
+        self.cluster.step = 0.05
+        self.lose_write(self.follower)
+        self.assertEqual(problems_of(self.follower, "link_failing"), {})
+
+    def test_failing_link_is_forgotten_if_no_write_has_failed_for_long(self) -> None:
+        node = self.follower_with_failing_link()
+        self.cluster.run(35.0, step=0.2)
+        self.assertEqual(node.leader_id, self.leader.node_id)
+        self.assertEqual(problems_of(node, "link_failing"), {})
+
+    def test_failing_link_to_a_former_leader_is_not_reported(self) -> None:
+        node = self.follower_with_failing_link()
+        self.cluster.result(self.leader.transfer_leadership(node.node_id))
+        self.assertEqual(problems_of(node, "link_failing"), {})
+
+    def lose_write(self, node: ConsensusNode) -> None:
+        drop_large(self.cluster, node)
+        self.cluster.error(node.propose(LARGE, retry=False), OutcomeUnknown)
+        self.cluster.run(1.0, step=0.05)
+
+    def follower_with_failing_link(self) -> ConsensusNode:
+        node = self.follower
+        self.cluster.step = 0.05
+        self.lose_write(node)
+        self.lose_write(node)
+        self.assertTrue(problems_of(node, "link_failing"))
+        return node
+
     def test_unreachable_member_is_not_reported_as_failing_link(self) -> None:
         self.cluster.isolate(self.follower)
         for _ in range(30):
@@ -125,7 +157,76 @@ class DroppedConnectionTests(SynchronousTestCase):
         cluster.run(150.0, step=0.1)  # until the leader has closed its ends
 
 
+class ReadIndexTimeoutTests(SynchronousTestCase):
+    """The timeout must be long enough for a slow leader, and otherwise short, to notice a dropped connection."""
+
+    def setUp(self) -> None:
+        self.cluster = cluster = NodeCluster(self)
+        leader = cluster.bootstrap(1)
+        self.node = cluster.make(2)
+        cluster.result(leader.add_learner(2, self.node.peer_address))
+        self.sent = record_requests(cluster, self.node, ReadIndexRequest)
+        self.usual = self.timeout_of_a_read()
+
+        link = cluster.network.link(self.node.peer_address, leader.peer_address)
+        link.delay = (0.6, 0.6)
+        cluster.result(self.node.ensure_linearizable())
+        link.delay = cluster.network.default.delay
+
+    def timeout_of_a_read(self) -> float:
+        self.cluster.result(self.node.ensure_linearizable())
+        return self.sent[-1].timeout
+
+    def test_timeout_stays_long_after_a_slow_reply_although_many_fast_reads_follow(self) -> None:
+        timeouts = [self.timeout_of_a_read() for _ in range(30)]
+        self.assertGreater(min(timeouts), self.usual)
+
+    def test_timeout_becomes_short_again_if_the_leader_stays_fast(self) -> None:
+        self.cluster.run(30.0, step=0.05)
+        self.assertEqual(self.timeout_of_a_read(), self.usual)
+
+
 class HighLatencyLinkTests(SynchronousTestCase):
+    def test_leader_reports_a_slow_link_while_the_round_trips_of_heartbeats_are_long(self) -> None:
+        cluster = NodeCluster(self)
+        leader = cluster.bootstrap(1)
+        learner = cluster.make(2)
+        cluster.result(leader.add_learner(2, learner.peer_address))
+        link = cluster.network.link(leader.peer_address, learner.peer_address)
+
+        link.delay = (0.4, 0.4)
+        cluster.run(1.0, step=0.05)
+        self.assertEqual(problems_of(leader, "link_slow"), {})
+        cluster.run(12.0, step=0.05)
+        self.assertEqual(list(problems_of(leader, "link_slow")), ["2"])
+
+        link.delay = cluster.network.default.delay
+        cluster.run(2.0, step=0.05)
+        self.assertEqual(problems_of(leader, "link_slow"), {})
+
+    def test_only_heartbeats_count_as_round_trips(self) -> None:
+        """The reply to entries also waits for the follower's disk."""
+        cluster = NodeCluster(self)
+        leader = cluster.bootstrap(1, 2)
+        [follower] = cluster.followers()
+        cluster.run(0.1)
+        before = sum(leader.metrics().calls[follower.node_id].round_trips.counts)
+        heartbeats = record_requests(cluster, leader, HeartbeatRequest)
+        for _ in range(10):
+            cluster.result(leader.propose(["add", "n", 1]))
+        cluster.run(0.5)
+        counted = sum(leader.metrics().calls[follower.node_id].round_trips.counts) - before
+        self.assertApproximates(counted, len(heartbeats), 1)  # one may be in flight
+
+    def test_cluster_with_the_wan_profile_is_bootstrapped_although_round_trips_take_seconds(self) -> None:
+        cluster = NodeCluster(self, profile="wan")
+        cluster.step = 0.1
+        cluster.network.default.delay = (0.8, 0.8)
+        members = [cluster.member(1), cluster.member(2)]
+        starts = [cluster.make(node_id).bootstrap(members) for node_id in (1, 2)]
+        for start in starts:
+            cluster.result(start)
+
     @pytest.mark.slow
     def test_long_round_trips_cause_warning_unless_profile_is_wan(self) -> None:
         for profile, warnings in (("lan", 2), ("wan", 0)):

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, propose_all
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, envelope_from, log_lines, propose_all
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.network import Envelope, IRaftService, ProbeReply, ProbeRequest, RpcReply, RpcRequest
+
+from .._helpers import record_requests
 
 SOON = 0.5
 """In seconds. This is a third of the minimum election timeout."""
@@ -38,6 +41,34 @@ class LeaderProbeTests(SynchronousTestCase):
         self.cluster.crash(self.leader.node_id)
         self.cluster.result(self.followers[0].propose(["set", "key", 1]), SOON)
 
+    def test_closed_connection_causes_a_probe_at_once_only_if_it_was_the_leaders(self) -> None:
+        node, other = self.followers
+        probes = record_requests(self.cluster, node, ProbeRequest)
+        node.raft_service.disconnected(envelope_from(other, node))
+        self.assertEqual(probes, [])
+
+        node.raft_service.disconnected(envelope_from(self.leader, node))
+        self.assertEqual([each.address for each in probes], [self.leader.peer_address])
+
+    def test_follower_logs_that_it_has_lost_its_leader(self) -> None:
+        lines = log_lines(self)
+        self.cluster.crash(self.leader.node_id)
+        self.cluster.run(SOON)
+        self.assertIn(f"has lost its leader, node {self.leader.node_id}", "".join(lines))
+
+    def test_reply_to_a_probe_is_ignored_if_the_leader_was_heard_meanwhile(self) -> None:
+        lines = log_lines(self)
+        node = self.followers[0]
+        reply: Deferred[RpcReply] = Deferred()
+        with mock.patch.object(self.leader.raft_service, "handle", return_value=reply):
+            node.raft_service.disconnected(envelope_from(self.leader, node))
+            self.cluster.run(0.01)
+        self.cluster.run(0.3)  # a heartbeat arrives
+        reply.callback(ProbeReply(False))
+        self.cluster.run(0.01)
+        self.assertEqual(node.leader_id, self.leader.node_id)
+        self.assertNotIn("has lost its leader", "".join(lines))
+
     def test_follower_keeps_leader_that_replies_to_probe(self) -> None:
         self.reset_connections()
         self.assert_leader_kept()
@@ -46,6 +77,7 @@ class LeaderProbeTests(SynchronousTestCase):
         """Silence does not prove that the leader is gone, so followers do not start an early election."""
         self.cluster.isolate(self.leader)
         self.reset_connections()
+        self.cluster.run(SOON)  # the probes time out during the following check
         self.assert_leader_kept()
 
     def test_leader_is_replaced_if_it_replies_that_it_no_longer_leads(self) -> None:

@@ -1,10 +1,11 @@
-"""A learner's promotion amid other changes, and its shutdown."""
+"""A learner's promotion amid other changes, its removal, and its shutdown."""
 
 from __future__ import annotations
 
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
+from zlayer_consensus.errors import NodeRemoved
 
 
 class LearnerTests(SynchronousTestCase):
@@ -33,3 +34,17 @@ class LearnerTests(SynchronousTestCase):
         proposal = self.learner.propose(["add", "n", 1])
         self.cluster.stop(2)
         self.assertEqual(self.successResultOf(proposal), 2)
+
+    def test_learner_that_is_removed_during_its_second_isolation_stops_when_it_reconnects(self) -> None:
+        cluster = self.cluster
+        cluster.isolate(self.learner)
+        cluster.until(lambda: self.learner.leader_id is None)
+        cluster.network.heal()
+        cluster.run(5.0, step=0.05)
+        self.assertEqual(self.learner.leader_id, 1)
+
+        cluster.isolate(self.learner)
+        cluster.result(self.leader.remove_member(2))
+        cluster.run(10.0, step=0.1)  # until the leader no longer tries to tell it
+        cluster.network.heal()
+        self.assertIsInstance(cluster.result(self.learner.when_stopped()), NodeRemoved)

@@ -87,6 +87,17 @@ class RemovedMemberTests(LostDataTestCase):
             self.cluster.result(self.leader.add_learner(f"node-{victim}", self.cluster.address(victim), blocking=False))
         self.assertEqual(self.leader.learner_ids, {victim + GENERATION})
 
+    def test_it_is_not_added_under_an_unrelated_id(self) -> None:
+        victim = self.follower.node_id
+        node = self.remove_and_restart_empty(victim, victim)
+        error = self.cluster.error(self.leader.add_learner(9, node.peer_address), MembershipRefused)
+        self.assertEqual(error.reason, "wrong_node")
+
+    def test_node_that_was_never_a_member_is_not_added_under_the_id_of_a_successor(self) -> None:
+        node = self.cluster.make(4)
+        error = self.cluster.error(self.leader.add_learner(4 + GENERATION, node.peer_address), MembershipRefused)
+        self.assertEqual(error.reason, "wrong_node")
+
     def test_old_data_directory_is_refused_also_after_the_name_was_added_again(self) -> None:
         victim = self.follower.node_id
         name, address, old = f"node-{victim}", self.cluster.address(victim), self.cluster.logs[victim]
@@ -121,6 +132,13 @@ class LostDataTests(LostDataTestCase):
         self.cluster.result(self.leader.propose(["set", "a", 1]))
         self.cluster.settle()
         self.assertEqual(back.machine.state, {"a": 1})
+
+    def test_leader_logs_once_that_a_member_runs_without_its_data(self) -> None:
+        lines = log_lines(self)
+        victim = self.follower.node_id
+        self.restart_empty(victim)
+        self.cluster.run(1.0)
+        self.assertEqual(len([line for line in lines if f"error Node {victim} runs without its data" in line]), 1)
 
     def test_replace_member_gives_new_id_to_member_that_lost_its_data(self) -> None:
         """The empty node keeps its name, gets a new id, and becomes a voter once it has caught up."""

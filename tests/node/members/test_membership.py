@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase, envelope_from, log_lines, parts, propose_all
+from zlayer_consensus._encoding import cbor
 from zlayer_consensus.errors import (
     InvalidMessage,
     MembershipRefused,
@@ -225,6 +226,17 @@ class MembershipTests(NodeTestCase):
         self.assertEqual((error.leader_id, error.leader_address), (None, ""))
         self.assertIsNone(follower.serving.leader_member())
         self.cluster.result(removing)
+
+    def test_refusal_does_not_name_the_leader_that_refuses(self) -> None:
+        """A caller that follows the redirection would only be refused again."""
+        other_term = self.leader.metrics().term + 1
+        request = OperateRequest(
+            other_term, oldest=0, number=0, operation="remove_learner", arguments=b"\xa1gnode_id\x09", timeout_ms=1000
+        )
+        refusal = self.leader.raft_service.handle(envelope_from(self.follower, self.leader), request)
+        reply: Any = self.cluster.result(refusal)
+        self.assertEqual(reply.error, "not_leader")
+        self.assertIsNone(cbor.loads(reply.payload)["leader_id"])
 
     def test_member_removed_while_isolated_stops_when_it_reconnects(self) -> None:
         """An isolated member learns of its removal when the other members refuse its requests (H-47)."""

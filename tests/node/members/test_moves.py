@@ -10,12 +10,14 @@ import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts, problems_of
 from zlayer_consensus.errors import NotLeader
-from zlayer_consensus.network import Envelope, RpcReply, RpcRequest
+from zlayer_consensus.network import Envelope, IdentifyRequest, RpcReply, RpcRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
 from zlayer_consensus.raft import Member
 from zlayer_consensus.testing._contracts._network import RecordingService
+
+from .._helpers import record_requests
 
 
 class MoveTestCase(SynchronousTestCase):
@@ -169,6 +171,35 @@ class OneMovedTests(MoveTestCase):
         self.start(other, self.listed(1, 2, 3))
         self.until_logged(**{f"_{moved}": "new:7000"})
         self.cluster.settle()
+
+    def test_only_a_member_that_is_elsewhere_and_has_no_leader_reports_a_wrong_address(self) -> None:
+        moved = self.victim()
+        old = self.cluster.address(moved)
+        self.stop(moved)
+        self.assertEqual(problems_of(self.cluster.make(moved), "wrong_address"), {})
+
+        self.stop(moved)
+        self.cluster.addresses[moved] = "new:7000"
+        node = self.cluster.make(moved)
+        [text] = problems_of(node, "wrong_address").values()
+        self.assertIn(old, text)
+
+        self.cluster.network.attach(old, node)
+        self.cluster.until(lambda: node.leader_id is not None)
+        self.assertEqual(problems_of(node, "wrong_address"), {})
+
+    def test_follower_does_not_have_its_own_new_address_recorded(self) -> None:
+        """It might be a copy, which the leader would accept as soon as the original does not respond."""
+        moved = self.victim()
+        old = self.cluster.address(moved)
+        self.stop(moved)
+        self.cluster.addresses[moved] = "new:7000"
+        node = self.cluster.make(moved)
+        self.cluster.network.attach(old, node)
+        self.cluster.until(lambda: node.leader_id is not None)
+        self.cluster.network.detach(old)
+        self.cluster.run(3.0, step=0.05)
+        self.assertEqual(self.logged(moved).peer_address, old)
 
     def test_join_list_of_new_member_confirms_address_of_moved_member(self) -> None:
         """The leader records a moved member's address even if only a member that has just joined lists it."""
@@ -402,6 +433,82 @@ class OneMovedTests(MoveTestCase):
         cluster.addresses[1] = "new:7000"
         cluster.make(1)
         cluster.until(lambda: cluster.leader().serving.membership.members[1].peer_address == "new:7000")
+
+
+class PlannedMoveTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self)
+        self.cluster.step = 0.02
+        self.leader = self.cluster.bootstrap(1)
+
+    def test_move_of_a_sole_member_is_complete_when_it_runs_at_the_planned_address(self) -> None:
+        cluster = self.cluster
+        cluster.result(self.leader.move_member(1, "planned:7000", force=True))
+        cluster.run(1.0, step=0.05)
+        self.assertTrue(self.leader.serving.membership.members[1].planned)
+
+        cluster.crash(1)
+        cluster.addresses[1] = "planned:7000"
+        node = cluster.make(1)
+        cluster.until(lambda: not node.serving.membership.members[1].planned)
+        self.assertEqual(node.serving.membership.members[1].peer_address, "planned:7000")
+
+    def test_move_of_a_learner_is_complete_when_it_also_responds_at_the_planned_address(self) -> None:
+        """No request fails, so only the plan gives the leader a reason to look there."""
+        cluster = self.cluster
+        learner = cluster.make(2)
+        cluster.result(self.leader.add_learner(2, learner.peer_address))
+        cluster.result(self.leader.move_member(2, "planned:7000", force=True))
+        cluster.run(1.0, step=0.05)
+        self.assertTrue(self.leader.serving.membership.members[2].planned)
+
+        cluster.network.attach("planned:7000", learner)
+        cluster.until(lambda: not self.leader.serving.membership.members[2].planned)
+        self.assertEqual(self.leader.serving.membership.members[2].peer_address, "planned:7000")
+
+
+class SearchTests(MoveTestCase):
+    """When, where and how often nodes look for a member."""
+
+    def test_nobody_is_sought_while_all_members_are_at_their_addresses(self) -> None:
+        """The initial members have a list of addresses, and the learner has none."""
+        cluster = self.cluster
+        cluster.result(cluster.leader().add_learner(4, cluster.make(4).peer_address))
+        cluster.run(2.0, step=0.05)
+        asked = [record_requests(cluster, node, IdentifyRequest) for node in cluster.nodes.values()]
+        cluster.run(6.0, step=0.05)
+        self.assertEqual(asked, [[], [], [], []])
+
+    def test_missing_member_is_sought_rarely_and_not_at_the_addresses_of_other_members(self) -> None:
+        cluster = self.cluster
+        leader = cluster.leader()
+        missing, other = cluster.followers()
+        cluster.result(leader.bootstrap([InitialMember(missing.node_id, "second:7000")]))
+        self.stop(missing.node_id)
+        cluster.run(4.0, step=0.05)
+
+        asked = record_requests(cluster, leader, IdentifyRequest)
+        cluster.run(6.0, step=0.05)
+        addresses = [each.address for each in asked]
+        self.assertIn(addresses.count("second:7000"), range(1, 6))
+        self.assertNotIn(other.peer_address, addresses)
+
+    def test_member_is_sought_at_once_when_it_becomes_the_leader(self) -> None:
+        """Otherwise requests would go to its old address until the search has ended its pause."""
+        cluster = self.cluster
+        leader = cluster.leader()
+        moved, node = cluster.followers()
+        cluster.result(node.bootstrap([InitialMember(moved.node_id, "new:7000")]))
+        cluster.run(7.0, step=0.05)
+        asked = record_requests(cluster, node, IdentifyRequest)
+        cluster.until(lambda: bool(asked))  # a long pause follows
+        cluster.run(0.1)
+
+        cluster.network.link(node.peer_address, moved.peer_address).hangs = True
+        cluster.network.attach("new:7000", moved)
+        cluster.result(leader.transfer_leadership(moved.node_id))
+        cluster.run(0.1)
+        cluster.result(node.propose(["time"], timeout=0.5))
 
 
 class ReplacedMemberTests(MoveTestCase):

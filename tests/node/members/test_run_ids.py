@@ -17,10 +17,12 @@ from zlayer_consensus.errors import (
     SenderUnconfirmed,
     WrongCertificate,
 )
-from zlayer_consensus.network import DigestRequest
+from zlayer_consensus.network import DigestRequest, IdentifyRequest
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import HeartbeatRequest, RunId
 from zlayer_consensus.storage import MemLogStore
+
+from .._helpers import record_requests
 
 DIGEST = DigestRequest()
 
@@ -161,6 +163,17 @@ class RunIdTests(NodeTestCase):
             self.cluster.crash(node_id)
             self.cluster.make(node_id)
         self.assertIsInstance(self.cause(self.cluster.make(self.victim, old.reopened())), DirectoryOutdated)
+
+    def test_follower_greets_a_new_member_and_the_others_not_again(self) -> None:
+        """Followers send each other nothing else from which they could learn a run id."""
+        self.cluster.run(0.1)
+        greetings = record_requests(self.cluster, self.follower, IdentifyRequest)
+        new = self.cluster.make(4)
+        # If the new member called first, the follower would call it back in any case.
+        self.cluster.network.link(new.peer_address, self.cluster.address(self.victim)).hangs = True
+        self.cluster.result(self.leader.add_voter(4, new.peer_address))
+        self.cluster.run(0.5)
+        self.assertEqual({each.address for each in greetings}, {new.peer_address})
 
     def test_restarted_node_is_never_mistaken_for_a_copied_directory(self) -> None:
         random = Random(5)
