@@ -9,7 +9,7 @@ import pytest
 from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_scripts import PAST_ELECTION_TIMEOUT, elected_cluster
 from zlayer_consensus.errors import InvalidMessage
-from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, NewEntry
+from zlayer_consensus.raft import AppendRequest, Entry, EntryKind, HeartbeatRequest, NewEntry
 
 LONG = 60.0
 """Seconds: many election timeouts."""
@@ -105,6 +105,15 @@ class ClusterTimeAdvanceTests(TestCase):
         cluster.sleep(1.0)
         self.assertAlmostEqual(recorded + 1.0, leader.core.advance_time(cluster.now) / 1000, delta=ROUNDING)
         self.assertEqual(recorded, cluster[2].core.advance_time(cluster.now) / 1000)
+
+    def test_cluster_time_stops_while_no_heartbeat_round_is_confirmed(self) -> None:
+        """Replies to appends keep the leader in office, but it can serve no reads."""
+        cluster, leader = elected_cluster()
+        cluster.loses = lambda each: isinstance(each.message, HeartbeatRequest)
+        for _ in range(6):
+            leader.write(b"x", seconds=1.0)
+        *_, before_last, last = [entry.elapsed_ms for entry in leader.machine]
+        self.assertEqual((len(leader.commands), last), (6, before_last))
 
     def test_clock_jump_adds_at_most_one_election_timeout_to_cluster_time(self) -> None:
         """The clock jumps when a suspended machine resumes, for example."""

@@ -117,6 +117,19 @@ class InterruptedChangeTests(TestCase):
         cluster.advance(10.0)
         self.assertEqual(cluster.leader().core.committed_membership.voters, {1, 4, 5})
 
+    def test_new_leader_leaves_a_joint_configuration_that_it_knew_to_be_committed(self) -> None:
+        """The former leader has committed it, but its final configuration has reached nobody (H-43)."""
+        cluster, leader = elected_cluster(3, 4)
+        leader.change("change", voters(1, 2, 3, 4))
+        joint = leader.core.last.index
+        cluster.loses = lambda each: isinstance(each.message, AppendRequest) and each.message.prev.index >= joint
+        cluster.advance(0.5)
+        self.assertTrue(cluster[2].core.committed_membership.joint)
+
+        leader.crash()
+        cluster.loses = lambda _: False
+        self.assertFalse(cluster.elect(2).core.committed_membership.joint)
+
     @pytest.mark.slow
     def test_joint_configuration_is_left_only_after_it_is_committed(self) -> None:
         """A leader that starts with an uncommitted joint configuration commits it before it leaves it (J-67)."""

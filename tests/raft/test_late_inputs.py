@@ -11,6 +11,7 @@ from zlayer_consensus.raft import (
     AppendReply,
     AppendRequest,
     Effects,
+    HeartbeatReply,
     HeartbeatRequest,
     LogRead,
     Role,
@@ -31,12 +32,23 @@ class LateInputTests(TestCase):
         self.assertEqual(node.input(name, *arguments), Effects())
         self.assertEqual((node.core.progress(), node.core.is_caught_up(3)), before)
 
+    def assert_replies_are_ignored(self, peer: int, term: int) -> None:
+        """Reply in ``term`` to requests of the first term, with an empty log."""
+        append = self.append
+        refusal = AppendReply(term, append.stream, append.seq, False, 0, NO_LOG, 0)
+        self.assert_ignored(self.leader, "response", peer, append, refusal)
+        heartbeat = HeartbeatRequest(append.term, commit=0, round=99)
+        status = HeartbeatReply(term, heartbeat.round, last_index=0, commit=0)
+        self.assert_ignored(self.leader, "response", peer, heartbeat, status)
+
     def assert_ends_of_work_are_ignored(self, peer: int) -> None:
         """Report the end of everything that node 1 may have started for a peer in its first term."""
         append = self.append
         (entry,) = append.entries
         for request in (append, HeartbeatRequest(append.term, 0, 1), TimeoutNowRequest(append.term)):
             self.assert_ignored(self.leader, "send_failed", peer, request)
+        self.assert_replies_are_ignored(peer, append.term)
+        self.assert_replies_are_ignored(peer, self.leader.core.term)
         read = LogRead(peer, append.term, append.stream, entry.index, entry.index, 1000)
         self.assert_ignored(self.leader, "log_read", read, [entry])
         self.assert_ignored(self.leader, "snapshot_sent", SendSnapshot(peer, append.term, append.stream), entry.id)
@@ -80,6 +92,18 @@ class LateInputTests(TestCase):
         self.leader.snapshot()
         self.assertEqual(self.leader.core.progress()[3].state, "snapshot")
         self.assert_ignored(self.leader, "send_failed", 3, lost.message)
+
+    def test_refusal_of_an_append_does_not_restart_a_snapshot_transfer_that_has_started_since(self) -> None:
+        self.cluster[3].input("space", True)
+        self.cluster.advance(0.5)
+        self.leader.write(b"c")
+        self.leader.snapshot()
+        self.assertEqual(self.leader.core.progress()[3].state, "snapshot")
+
+        append = self.append
+        for full in (False, True):
+            refusal = AppendReply(append.term, append.stream, append.seq, False, 0, NO_LOG, 0, full)
+            self.assertEqual(self.leader.input("response", 3, append, refusal), Effects())
 
 
 class LogReadTests(TestCase):

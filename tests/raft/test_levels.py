@@ -192,3 +192,11 @@ class InitialStateTests(TestCase):
         cluster[1].restart()
         first = cluster.elect(1).machine[1]
         self.assertEqual((first.kind, first.payload), (EntryKind.INITIAL, b"state 1"))
+
+    def test_later_leader_does_not_record_its_initial_state(self) -> None:
+        """That would replace everything that was written before."""
+        cluster = CoreCluster(3)
+        cluster[2].options = {"initial_state": b"state"}
+        cluster[2].restart()
+        cluster.elect(1)
+        self.assertEqual(cluster.elect(2).machine[-1].kind, EntryKind.NOOP)

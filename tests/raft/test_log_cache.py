@@ -88,6 +88,15 @@ class SizeTests(CacheCase):
         _, leader = elected_cluster(1, _log_cache_bytes=CACHE_BYTES)
         self.assert_cache_fills_up_to_its_size(leader, leader)
 
+    def test_small_entries_in_batches_do_not_make_the_cache_grow(self) -> None:
+        """Such entries take much more memory than their encoded size."""
+        _, leader = elected_cluster(1, _log_cache_bytes=CACHE_BYTES)
+        counts = []
+        for _ in range(30):
+            leader.write(*[b""] * 20)
+            counts.append(len(in_memory(leader)))
+        self.assertLess(max(counts[10:]), 1.5 * max(counts[:10]))
+
     def test_purged_entries_take_no_room_in_the_cache(self) -> None:
         _, leader = elected_cluster(1, _log_cache_bytes=CACHE_BYTES, max_in_snapshot_log_to_keep=0)
         for _ in range(3):

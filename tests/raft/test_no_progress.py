@@ -81,6 +81,33 @@ class NoProgressTests(TestCase):
         cluster.advance(LIMIT - 0.1)
         self.assertEqual(leader.stepped_down, [])
 
+    def test_each_commit_restarts_the_no_progress_timeout_although_later_entries_wait(self) -> None:
+        """Under constant load, there is no moment at which all entries are committed."""
+        cluster, leader = elected_cluster()
+        leader.propose(b"first")
+        first = cluster.sent(AppendRequest)
+        leader.propose(b"second")
+        cluster.wire.clear()
+        cluster.advance(LIMIT / 2)
+        cluster.wire += first
+        cluster.settle()
+        self.assertEqual((leader.commands, leader.core.commit_wait(cluster.now)), ([b"first"], 0))
+
+    def test_new_leader_keeps_leading_while_followers_receive_an_entry_of_an_earlier_term(self) -> None:
+        """They have entries beyond its commit index, but nothing commits until they have its no-op, too."""
+        cluster = CoreCluster(3, logs={1: [1, 1], 2: [], 3: []}, max_payload_entries=1)
+        large = cluster[1].core.last.index
+        leader = cluster.elect(1, settle=False)
+        while any(peer.match_index < large - 1 for peer in leader.core.progress().values()):
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
+        cluster.loses = is_append_of_node_1
+
+        for size in range(1, int(LIMIT) + 3):
+            leader.core.progressed(2, (large - 1, size), cluster.now)
+            cluster.advance(1.0)
+        self.assertEqual((leader.stepped_down, leader.commands), ([], []))
+
     def leads_despite(self, reports: Callable[[int, int], tuple[int, int] | None]) -> bool:
         """Return whether a stuck leader stays, if node 2 reports something each second about what has arrived.
 
@@ -166,4 +193,13 @@ class SecondFaultTests(TestCase):
         cluster[4].input("space", True)
         cluster[5].input("space", True)
         cluster.advance(60.0)
+        self.assertEqual(leader.stepped_down, [])
+
+    def test_time_for_which_followers_were_full_does_not_count_against_the_leader(self) -> None:
+        cluster, leader = stuck(5)
+        cluster[4].input("space", True)
+        cluster[5].input("space", True)
+        cluster.advance(LIMIT + 0.5)
+        cluster[5].input("space", False)
+        cluster.advance(1.0)
         self.assertEqual(leader.stepped_down, [])

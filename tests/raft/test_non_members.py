@@ -277,3 +277,60 @@ class NonMemberLeaderTests(TestCase):
         for sender in (77, 2):
             cluster.send_request(1, sender, HeartbeatRequest(term=2, commit=0, round=1))
         self.assertEqual((cluster[1].core.leader_id, cluster[1].log), (2, before))
+
+
+class FalseClaimTests(TestCase):
+    """Node 1 follows a non-member in term 2, until node 2 turns out to lead that term."""
+
+    def setUp(self) -> None:
+        self.cluster = CoreCluster(3, logs={1: [1, 1]}, max_in_snapshot_log_to_keep=0)
+        self.node = self.cluster[1]
+        self.last = self.node.core.last
+
+    def append(self, sender: int, prev: LogId, *, seq: int = 0) -> LogId:
+        """Send node 1 an entry of term 2 after ``prev``, and return its position."""
+        entry = Entry.make(prev.index + 1, 2, EntryKind.COMMAND, b"from %d" % sender)
+        self.cluster.send_request(1, sender, AppendRequest(2, stream=0, seq=seq, prev=prev, entries=(entry,), commit=0))
+        return entry.id
+
+    def heartbeat(self, sender: int, *, commit: int = 0) -> None:
+        self.cluster.send_request(1, sender, HeartbeatRequest(term=2, commit=commit, round=1))
+
+    def test_entries_of_all_appends_of_the_non_member_are_dropped(self) -> None:
+        first = self.append(NON_MEMBER, self.last)
+        self.append(NON_MEMBER, first, seq=1)
+        self.heartbeat(2)
+        self.assertEqual(self.node.core.last, self.last)
+
+    def test_entries_of_the_non_member_are_dropped_although_they_have_replaced_older_ones(self) -> None:
+        self.append(NON_MEMBER, CONFIG)
+        self.heartbeat(2)
+        self.assertEqual(self.node.log, [])
+
+    def test_held_append_of_the_non_member_is_not_executed_among_those_of_the_real_leader(self) -> None:
+        self.append(NON_MEMBER, LogId(2, self.last.index + 1), seq=1)
+        real = self.append(2, self.last)
+        self.assertEqual(self.node.core.last, real)
+
+    def test_entries_that_only_the_non_member_has_verified_are_not_committed(self) -> None:
+        """The real leader may have other entries at those indexes (H-24)."""
+        self.append(NON_MEMBER, self.last)
+        self.heartbeat(2, commit=self.last.index)
+        self.assertEqual(self.node.commands, [])
+
+    def test_entries_of_the_real_leader_survive_when_it_is_heard_again_after_a_silence(self) -> None:
+        """The claim is settled once. The leader may have counted the entries since."""
+        self.heartbeat(NON_MEMBER)
+        real = self.append(2, self.last)
+        self.cluster.isolate(1)
+        self.cluster.advance(self.cluster.config.election_timeout_max)
+        self.assertIsNone(self.node.core.leader_id)
+        self.heartbeat(2)
+        self.assertEqual(self.node.core.last, real)
+
+    def test_member_whose_whole_log_is_purged_follows_the_real_leader(self) -> None:
+        self.cluster.send_request(1, 3, AppendRequest(1, 0, 0, self.last, (), commit=self.last.index))
+        self.node.snapshot()
+        self.heartbeat(NON_MEMBER)
+        self.heartbeat(2)
+        self.assertEqual((self.node.core.leader_id, self.node.core.purged), (2, self.last))

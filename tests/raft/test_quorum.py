@@ -60,3 +60,7 @@ class QuorumTests(TestCase):
         self.assertFalse(has_quorum(Membership(), set(IDS)))
         self.assertTrue(is_lost(Membership(), set()))
         self.assertEqual(agreed_index(Membership(), dict.fromkeys(IDS, 7)), 0)
+
+    def test_voter_that_is_left_out_has_reached_no_index(self) -> None:
+        """The leader leaves out the voters that it distrusts."""
+        self.assertEqual(agreed_index(Membership(voters=frozenset({1, 2}), members=MEMBERS), {1: 7}), 0)

@@ -33,6 +33,14 @@ class QuorumCheckTests(TestCase):
         cluster.advance(60.0)
         self.assertEqual((cluster[1].role, cluster[1].core.term), (Role.LEADER, 1))
 
+    def test_replies_to_appends_count_as_contact_with_a_majority(self) -> None:
+        """Heartbeats have their own connections, which may fail alone."""
+        cluster = CoreCluster(3, leader=1)
+        cluster.loses = lambda each: isinstance(each.message, HeartbeatRequest)
+        for _ in range(5):
+            cluster[1].write(b"a", seconds=1.0)
+        self.assertEqual(cluster[1].stepped_down, [])
+
     def test_five_nodes_connected_in_a_line_elect_a_stable_leader(self) -> None:
         """Each node reaches only its neighbors. The first leader is at one end, so it has no majority (H-08)."""
         cluster = CoreCluster(5)

@@ -449,6 +449,13 @@ class LazyReadTests(TestCase):
                 self.assertEqual(cluster[reader].reads, {"r": leader.core.commit_index})
                 self.assertEqual(cluster.delivered[HeartbeatRequest], before + len(leader.core.progress()))
 
+    def test_commit_causes_no_heartbeats_for_a_lazy_read(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.delivered.clear()
+        leader.input("read", "r", lazy=True)
+        leader.write(b"a")
+        self.assertEqual(cluster.delivered[HeartbeatRequest], 0)
+
     def test_lazy_read_does_not_delay_an_ordinary_read(self) -> None:
         """A follower has one ordinary request in flight at a time, and a lazy request does not count as one."""
         cluster, _ = elected_cluster(3)

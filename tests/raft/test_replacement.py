@@ -68,6 +68,14 @@ class ReplacementTests(TestCase):
         for node_id in (1, 2, 3):
             self.assertEqual(self.refusal(leader, node_id), "invalid")
 
+    def test_unknown_member_is_not_replaced(self) -> None:
+        _, leader = elected_cluster(3)
+        self.assertEqual(self.refusal(leader, 7), "unknown_member")
+
+    def test_only_voter_is_not_replaced(self) -> None:
+        _, leader = elected_cluster(1)
+        self.assertEqual(self.refusal(leader, 1), "empty")
+
     def test_voter_is_not_replaced_unless_a_majority_is_reachable(self) -> None:
         """The learner 4 does not count, and the last heartbeat to node 2 got no reply."""
         cluster, leader = elected_cluster(3, 4)

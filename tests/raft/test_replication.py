@@ -6,7 +6,7 @@ from collections.abc import Callable
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import numbers
+from tests.kits.raft.core_scripts import CONFIG, numbers
 from zlayer_consensus.errors import InvariantBroken, NotLeader
 from zlayer_consensus.raft import (
     AppendReply,
@@ -25,6 +25,29 @@ class CommitTests(TestCase):
         cluster.advance(0.1)
         self.assertEqual([node.commands for node in cluster.nodes.values()], [[b"1-2", b"1-3"]] * 3)
         self.assertEqual(cluster[1].machine[-1].kind, EntryKind.NOOP)
+
+    def test_no_op_has_the_wall_clock_time_of_the_entry_before_it(self) -> None:
+        """The core reads no clock, and a time in 1970 would mislead whoever reads the log."""
+        cluster = CoreCluster(3, leader=1)
+        cluster[1].propose(b"a", time_ms=1_000_000)
+        cluster.settle()
+        no_op = cluster.elect(2).machine[-1]
+        self.assertEqual((no_op.kind, no_op.time_ms), (EntryKind.NOOP, 1_000_000))
+
+    def test_entry_of_an_earlier_term_is_not_committed_by_counting_its_copies(self) -> None:
+        """As in figure 8 of the Raft paper, node 3 could still be elected, and replace it (§5.4.2, H-20)."""
+        cluster = CoreCluster(3, logs={1: [1], 2: [], 3: [2]}, terms={1: 2}, max_payload_entries=1)
+        old = cluster[1].core.last
+        cluster.isolate(3)
+        leader = cluster.elect(1, settle=False)
+        while leader.core.progress()[2].match_index < old.index:
+            cluster.sync()
+            cluster.deliver(cluster.wire[0])
+        self.assertEqual(leader.core.progress()[2].match_index, old.index)
+        self.assertEqual((leader.commands, leader.core.leads), ([], False))
+
+        cluster.settle()
+        self.assertEqual((leader.commands, leader.core.leads), ([b"1-2"], True))
 
     def test_entry_is_not_committed_until_it_is_durable_on_a_majority(self) -> None:
         """Only completed writes count, and that includes the leader's own write (H-34, J-21, J-22)."""
@@ -115,6 +138,18 @@ class ConvergenceTests(TestCase):
         self.assertTrue(cluster[2].disk.written.entries == cluster[1].disk.written.entries)
         # Three terms conflict, with 120 entries. A few more appends carry the leader's entries.
         self.assertLess(cluster.delivered[AppendRequest], 8)
+
+    def test_follower_is_not_sent_the_entries_that_it_shares_with_a_new_leader(self) -> None:
+        for what, log in (("shorter", [1] * 5 + [3] * 5), ("conflicting", [1] * 10 + [2] * 10)):
+            with self.subTest(what):
+                cluster = CoreCluster(2, logs={1: [*log[:10], 3, 3], 2: log})
+                cluster.elect(1, settle=False)
+                cluster.deliver(*cluster.sent(AppendRequest))
+                cluster.sync()
+                cluster.deliver(*cluster.sent(AppendReply))
+                cluster.sync()
+                (second_probe,) = cluster.sent(AppendRequest)
+                self.assertEqual(second_probe.message.prev.index, CONFIG.index + 10)
 
     def test_lagging_follower_catches_up_from_entries_that_are_no_longer_cached(self) -> None:
         """The log cache has no space, so the leader must read the missing entries from its log store."""

@@ -601,6 +601,21 @@ class TransferInProgressTests(TestCase):
         (append,) = self.cluster.sent(AppendRequest, 1, 3)
         self.assertEqual(append.message.prev, self.last)
 
+    def test_log_is_kept_until_the_peer_has_all_committed_entries_after_the_snapshot(self) -> None:
+        """Its first acknowledgement does not show that it has caught up."""
+        self.cluster.transfer(self.transfer)
+        (append,) = self.cluster.sent(AppendRequest, 1, 3)
+        self.cluster.wire.remove(append)
+        self.leader.write(b"still missing")
+        self.cluster.loses = lambda each: each.target == 3 and each is not append
+        self.cluster.wire.append(append)
+        self.cluster.settle()
+
+        acknowledged = append.message.entries[-1].id
+        self.assertEqual(self.leader.core.progress()[3].match_index, acknowledged.index)
+        self.leader.snapshot()
+        self.assertEqual(self.leader.core.purged, acknowledged)
+
     def test_log_is_not_kept_for_a_transfer_that_has_failed(self) -> None:
         self.leader.input("snapshot_sent", self.transfer.request, None)
         newest = self.leader.snapshot()

@@ -82,6 +82,16 @@ class FullFollowerTests(TestCase):
         cluster.advance(1.0)
         self.assertEqual((cluster[1].core.last, False), (cluster[3].core.last, cluster[1].core.progress()[3].full))
 
+    def test_follower_gets_the_entries_that_it_has_refused_as_soon_as_it_reports_space(self) -> None:
+        """No later write shows the leader that they are missing."""
+        cluster = cluster_with_commands()
+        fill_disks(cluster, 3)
+        cluster[1].write(b"refused")
+        cluster[3].input("space", False)
+        cluster[1].input("heartbeat")
+        cluster.settle()
+        self.assertEqual(cluster[3].core.last, cluster[1].core.last)
+
     def test_full_follower_is_sent_a_snapshot(self) -> None:
         """The entries that a full follower has missed may free space, so the leader still sends it a snapshot."""
         cluster = with_full_disks(3)
@@ -247,6 +257,13 @@ class FullLeaderTests(TestCase):
         leader.write(b"x", seconds=0.5)
         self.assertEqual(b"x", leader.commands[-1])
         self.assertEqual(leader.core.last.index, leader.core.commit_index)
+
+    def test_leader_accepts_proposals_as_soon_as_a_majority_has_reported_space(self) -> None:
+        cluster = with_full_disks(2, 3)
+        cluster[3].input("space", False)
+        cluster[1].input("heartbeat")
+        cluster.settle()
+        self.assertIsNotNone(cluster[1].propose(b"x"))
 
     def test_full_sole_voter_stays_leader_and_can_free_space(self) -> None:
         cluster = cluster_with_commands(1)

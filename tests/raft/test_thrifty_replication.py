@@ -148,6 +148,12 @@ class DeferredAppendTests(TestCase):
         self.assertEqual(lag_of(3, leader, writes=100), 0)
         self.assertGreater(lag_of(3, leader, writes=200), 0, "its clients have stopped reading")
 
+    def test_lazy_read_of_a_follower_does_not_end_the_deferral_of_its_entries(self) -> None:
+        cluster, leader = with_node_3_spared()
+        cluster[3].input("read", "r", lazy=True)
+        cluster.settle()
+        self.assertGreater(lag_of(3, leader, writes=3), 0)
+
     def test_follower_that_forwards_proposals_gets_each_entry_at_once(self) -> None:
         cluster, leader = with_node_3_spared()
         leader.core.forwarded(3, cluster.now)
@@ -194,6 +200,17 @@ class ReadConfirmationTests(TestCase):
         cluster.advance(FALLBACK_DELAY)
         self.assertIn("r", leader.reads)
         read(leader, 20)
+
+    def test_leader_is_idle_and_asks_all_peers_again_after_the_last_of_many_reads(self) -> None:
+        cluster, leader = elected_cluster(3)
+        read(leader, 10)
+        cluster.sleep(FALLBACK_DELAY)
+        leader.input("tick")
+        self.assertGreater(leader.core.next_wake or 0, cluster.now)
+
+        cluster.settle()
+        leader.input("read", "r")
+        self.assertEqual({each.target for each in cluster.sent(HeartbeatRequest)}, {2, 3})
 
     def test_all_peers_confirm_each_read_if_confirmations_are_frequent_but_slow(self) -> None:
         cluster, leader = elected_cluster(3)

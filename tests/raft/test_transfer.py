@@ -83,6 +83,16 @@ class TransferTests(TestCase):
         self.assertEqual(leader.commands, [b"a"])
         self.assertIn("t", leader.refused)
 
+    def test_transfer_fails_as_soon_as_the_former_leader_is_elected_again(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("transfer", "t", 3)
+        cluster.wire.clear()
+        leader.input("stand_aside", True)
+        leader.input("stand_aside", False)
+        cluster.wire.clear()
+        cluster.elect(1)
+        self.assertIsInstance(leader.refused["t"], TransferFailed)
+
     def test_timeout_now_waits_until_the_target_has_all_entries(self) -> None:
         """A target that lacks entries could lose the election, so the leader first brings it up to date (H-91)."""
         cluster, leader = elected_cluster(3)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from unittest import TestCase
 
+from msgspec.structs import replace
+
 from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_disk import Disk
 from tests.kits.raft.core_scripts import elected_cluster, numbers
@@ -74,6 +76,14 @@ class WindowTests(TestCase):
         self.assertEqual(len(self.in_flight(cluster)), 1)
         self.assertEqual(cluster[1].core.progress()[3].state, "probe")
 
+    def test_appends_that_overtake_each_other_need_not_be_sent_again(self) -> None:
+        """The leader numbers them, so that the follower can restore their order."""
+        cluster, leader = elected_cluster(3)
+        for number in numbers(3):
+            leader.propose(number)
+        cluster.deliver(*reversed(cluster.sent(AppendRequest, target=3)))
+        self.assertEqual(cluster[3].core.last, leader.core.last)
+
     def test_messages_to_a_hung_peer_are_bounded(self) -> None:
         """At most one window of appends and two heartbeats are in flight, and commits continue (J-33)."""
         cluster = CoreCluster(3, leader=1)
@@ -117,6 +127,24 @@ class HeartbeatTests(TestCase):
             cluster[1].input("heartbeat")
             for peer in (2, 3):
                 self.assertLessEqual(len(cluster.sent(HeartbeatRequest, target=peer)), 2)
+
+    def test_reply_or_loss_of_a_heartbeat_makes_room_for_only_one_more(self) -> None:
+        for is_lost in (False, True):
+            with self.subTest(is_lost=is_lost):
+                cluster, leader = elected_cluster(3)
+                leader.input("heartbeat")
+                leader.input("heartbeat")
+                first, _ = cluster.sent(HeartbeatRequest, target=3)
+                if is_lost:
+                    cluster.drop(first)
+                    cluster.time_out(HeartbeatRequest, 1, 3)
+                else:
+                    cluster.deliver(first)
+                    cluster.deliver(*cluster.sent(HeartbeatReply))
+
+                for _ in range(3):
+                    leader.input("heartbeat")
+                self.assertEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
 
     def test_at_most_two_vote_requests_per_peer_are_in_flight(self) -> None:
         """A candidate must not pile up requests at a voter that hangs."""
@@ -285,6 +313,32 @@ class ReplyTests(TestCase):
         self.assertEqual((leader.reads, leader.alarms), ({}, []))
         self.assertEqual(leader.core.progress()[2], before)
 
+        leader.input("heartbeat")  # the leader counts the acknowledged rounds again
+        self.assertEqual(leader.reads, {})
+
+    def test_heartbeat_reply_with_another_term_or_round_than_its_request_is_not_believed(self) -> None:
+        """No correct peer sends it, so it neither confirms a read nor shows that entries were lost."""
+        for terms_behind, rounds_ahead in ((1, 0), (0, 1)):
+            with self.subTest(terms_behind=terms_behind, rounds_ahead=rounds_ahead):
+                cluster, leader = elected_cluster(3)
+                leader.input("read", "read")
+                request = cluster.sent(HeartbeatRequest, 1, 2)[0].message
+                term = request.term - terms_behind
+                reply = HeartbeatReply(term, request.round + rounds_ahead, last_index=0, commit=0)
+                leader.input("response", 2, request, reply)
+                leader.input("heartbeat")  # the leader counts the acknowledged rounds again
+                self.assertEqual((leader.reads, leader.alarms), ({}, []))
+
+    def test_acknowledgement_with_an_earlier_term_than_its_request_commits_nothing(self) -> None:
+        """That peer has not accepted this leader."""
+        cluster, leader = elected_cluster(3)
+        leader.propose(b"a")
+        leader.sync()
+        request = cluster.sent(AppendRequest, 1, 2)[0].message
+        reply = cluster.send_request(2, 1, request)
+        leader.input("response", 2, request, replace(reply, term=request.term - 1))
+        self.assertEqual(leader.commands, [])
+
     def test_next_index_stays_in_range_for_any_conflict_hint(self) -> None:
         """Whatever position a refusal names, the next index stays within (match index, last index + 1] (H-26)."""
         for conflict in (
@@ -411,6 +465,13 @@ class DataLossTests(TestCase):
         cluster.advance(0.5)
         self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, numbers(5)))
 
+    def test_distrusted_voter_that_is_elected_is_no_longer_distrusted(self) -> None:
+        """Only heartbeats change that state otherwise, and a leader gets none."""
+        cluster = self.wiped()
+        cluster.advance(0.5)
+        self.assertTrue(cluster[3].core.distrusted)
+        self.assertFalse(cluster.elect(3).core.distrusted)
+
     def test_late_heartbeat_reply_is_not_mistaken_for_data_loss(self) -> None:
         """Only the reply to a heartbeat that was sent after the acknowledgement can show a loss (J-26)."""
         cluster = CoreCluster(3)
@@ -473,6 +534,19 @@ class LostAppendTests(TestCase):
         (probe,) = self.lose_appends(cluster)
         self.assertEqual(probe.prev, lost.prev)
 
+    def test_late_acknowledgement_from_an_abandoned_stream_does_not_count_as_the_reply_to_a_probe(self) -> None:
+        """Otherwise the leader would send the entries of the probe a second time."""
+        cluster = CoreCluster(3)
+        leader = cluster.elect(1, settle=False)
+        (lost,) = self.lose_appends(cluster)
+        late = cluster.send_request(3, 1, lost)
+        leader.propose(b"a")
+        self.exchange_heartbeats(cluster)
+        (probe,) = cluster.sent(AppendRequest, 1, 3)
+
+        leader.input("response", 3, lost, late)
+        self.assertEqual(cluster.sent(AppendRequest, 1, 3), [probe])
+
     def test_appends_become_smaller_after_a_loss_and_grow_again(self) -> None:
         """The link may be too slow for a large append to arrive before its timeout."""
         cluster, leader = elected_cluster(3)
@@ -485,3 +559,25 @@ class LostAppendTests(TestCase):
         cluster.settle()
         leader.propose(*[bytes(100)] * 40)
         self.assertEqual([len(each.entries) for each in self.lose_appends(cluster)], [40])
+
+    def test_appends_do_not_return_to_the_size_that_was_lost_after_one_success(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.propose(*[bytes(100)] * 40)
+        for _ in range(3):
+            self.lose_appends(cluster)
+            self.exchange_heartbeats(cluster)
+        cluster.deliver(*cluster.sent(AppendRequest, 1, 3))
+        cluster.sync()
+        cluster.deliver(*cluster.sent(AppendReply, 3, 1))
+        self.assertLessEqual(max(len(each.entries) for each in self.lose_appends(cluster)), 20)
+
+    def test_loss_of_an_append_without_entries_does_not_make_appends_smaller(self) -> None:
+        """A follower that has restarted gets such an append, to learn the commit index."""
+        cluster, leader = elected_cluster(3)
+        cluster[3].restart()
+        self.exchange_heartbeats(cluster)
+        self.assertEqual([each.entries for each in self.lose_appends(cluster)], [()])
+
+        leader.propose(*numbers(10))
+        self.exchange_heartbeats(cluster)
+        self.assertEqual([len(each.entries) for each in self.lose_appends(cluster)], [10])
