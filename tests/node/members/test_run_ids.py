@@ -231,6 +231,36 @@ class RunIdTests(NodeTestCase):
         parts(node).run_ids.refused(error)
         self.assert_works(*self.cluster.nodes.values())
 
+    def test_first_message_of_a_restarted_member_is_served(self) -> None:
+        self.stop()
+        self.cluster.network.link(self.cluster.address(self.victim), self.leader.peer_address).rejects = True
+        node = self.cluster.make(self.victim)
+        self.cluster.result(self.leader.raft_service.handle(envelope_from(node, self.leader), DIGEST))
+
+    def test_outdated_directory_that_responds_at_the_address_of_a_member_does_not_become_the_known_one(self) -> None:
+        """The leader is down, and the outdated node reaches nobody, so nothing has told it to stop."""
+        other = next(node for node in self.cluster.followers() if node.node_id != self.victim)
+        old = self.stop()
+        original = self.start()
+        envelope = envelope_from(original, other)
+        self.stop()
+        self.cluster.crash(self.leader.node_id)
+        self.cluster.network.link(original.peer_address, other.peer_address).rejects = True
+        outdated = self.cluster.make(self.victim, old.reopened())
+
+        later = replace(envelope, sender_run_id=envelope.sender_run_id.next(b"x" * 8))
+        self.cluster.error(other.raft_service.handle(later, DIGEST), DirectoryOutdated)
+        self.cluster.error(other.raft_service.handle(envelope_from(outdated, other), DIGEST), DirectoryOutdated)
+
+    def test_run_id_of_a_member_that_was_just_removed_stays_on_disk(self) -> None:
+        """A removal that is not committed yet may be undone."""
+        removed = next(node for node in self.cluster.followers() if node.node_id != self.victim)
+        incarnation = bytes.fromhex(removed.metrics().incarnation)
+        self.cluster.result(self.leader.remove_member(removed.node_id))
+        self.stop()
+        self.start()  # the leader saves the new run id of this node
+        self.assertIn(incarnation, self.cluster.logs[self.leader.node_id].known_run_ids)
+
     def test_run_id_with_implausibly_high_start_counter_is_refused_and_locks_no_member_out(self) -> None:
         """A faulty node may send a wrong run id for the sender or for the receiver."""
         absurd = RunId(1 << 50, b"x" * 8)
