@@ -136,6 +136,7 @@ class NodeCluster:
         self.logs: dict[int, Any] = {}
         self.names: dict[int, str] = {}
         self.addresses: dict[int, str] = {}
+        self.client_addresses: dict[int, str] = {}
         self.client_port = 8000
         self.make_machine: Callable[[], Any] = lambda: MemStateMachine({}, apply)
         self.make_log: Callable[..., Any] = MemLogStore
@@ -153,9 +154,12 @@ class NodeCluster:
         """Return a node's peer address, which ``addresses`` can override."""
         return self.addresses.get(node_id, f"node{node_id}:7000")
 
+    def client_address(self, node_id: int) -> str:
+        """Return a node's client address, which ``client_addresses`` can override."""
+        return self.client_addresses.get(node_id, f"client{node_id}:{self.client_port}")
+
     def member(self, node_id: int) -> InitialMember:
-        client = f"client{node_id}:{self.client_port}"
-        return InitialMember(node_id, self.address(node_id), client, self.names.get(node_id, ""))
+        return InitialMember(node_id, self.address(node_id), self.client_address(node_id), self.names.get(node_id, ""))
 
     def check_command(self, node_id: int, command: Any) -> None:
         """Accept every command; a test may replace this."""
@@ -177,7 +181,7 @@ class NodeCluster:
         node = SimulatedNode(
             node_id=node_id,
             peer_address=self.address(node_id),
-            client_address=f"client{node_id}:{self.client_port}",
+            client_address=self.client_address(node_id),
             name=self.names.get(node_id),
             config=ConsensusConfig(**{**self.settings, **settings}),
             log_store=log,

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase
 from zlayer_consensus.errors import MembershipRefused, NotLeader
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
@@ -148,3 +150,33 @@ class AddressTests(NodeTestCase):
         self.cluster.run(10.0)
         for node in self.cluster.followers():
             self.cluster.result(node.propose(["set", "a", node.node_id]))
+
+
+class SoleVoterTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self)
+        self.cluster.step = 0.02
+
+    def test_client_address_can_be_given_for_a_node_without_one_and_outlasts_its_moves(self) -> None:
+        leader = self.cluster.bootstrap(1)
+        self.cluster.client_addresses[2] = ""
+        node = self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, node.peer_address, "given:8000"))
+
+        self.cluster.network.attach("elsewhere:1", node)
+        for address, force in (("elsewhere:1", False), ("planned:1", True)):
+            membership = self.cluster.result(leader.move_member(2, address, force=force))
+            self.assertEqual(member_in(membership, 2).client_address, "given:8000")
+
+    def test_cluster_on_loopback_takes_no_node_from_another_machine_but_its_members_can_move(self) -> None:
+        self.cluster.addresses = {1: "localhost:7001", 2: "localhost:7002"}
+        leader = self.cluster.bootstrap(1)
+        learner = self.cluster.make(2)
+        self.cluster.result(leader.add_learner(2, learner.peer_address))
+
+        adding = leader.add_learner(3, self.cluster.make(3).peer_address)
+        self.assertEqual(self.cluster.error(adding, MembershipRefused).reason, "wrong_address")
+
+        self.cluster.network.attach("elsewhere:1", learner)
+        membership = self.cluster.result(leader.move_member(2, "elsewhere:1"))
+        self.assertEqual(member_in(membership, 2).peer_address, "elsewhere:1")

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, ClassVar
 from unittest import mock
 
 import pytest
 from twisted.internet.defer import Deferred
+from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase, log_lines
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, log_lines, problems_of
 from zlayer_consensus._util.node_ids import GENERATION
 from zlayer_consensus.errors import BootstrapMismatch, MembershipRefused, NodeRemoved
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.storage import MemLogStore
+
+from .._helpers import member_in
 
 
 class LostDataTestCase(NodeTestCase):
@@ -224,6 +228,102 @@ class LostDataTests(LostDataTestCase):
         self.assertIn(f"the id {victim + GENERATION} belongs to node-{victim}", error.detail)
 
 
+class LostLearnerTests(SynchronousTestCase):
+    """Node 1 is the only voter. Its learner, node 2, has lost its data, and has been down for a while."""
+
+    def setUp(self) -> None:
+        self.cluster = NodeCluster(self)
+        self.cluster.step = 0.02
+        self.leader = self.cluster.bootstrap(1)
+        self.cluster.result(self.leader.add_learner(2, self.cluster.make(2).peer_address))
+        self.cluster.crash(2)
+        del self.cluster.logs[2]
+        self.cluster.run(4.0, step=0.1)
+
+    def join(self, node: ConsensusNode, *further: str) -> Deferred[None]:
+        joining = node.join([self.leader.peer_address, *further])
+        self.addCleanup(lambda: joining.addErrback(lambda _: None))  # often still pending when the test ends
+        return joining
+
+    def client_address_of_successor(self, configured: str) -> str:
+        self.cluster.client_addresses[2] = configured
+        self.cluster.make(2)
+        return member_in(self.cluster.result(self.leader.replace_member(2)), 2 + GENERATION).client_address
+
+    def test_successor_brings_its_own_client_address(self) -> None:
+        self.assertEqual(self.client_address_of_successor("new:8000"), "new:8000")
+
+    def test_successor_without_a_client_address_keeps_the_recorded_one(self) -> None:
+        self.assertEqual(self.client_address_of_successor(""), "client2:8000")
+
+    def test_successor_at_a_loopback_address_is_refused(self) -> None:
+        self.cluster.addresses[2] = "localhost:7002"
+        self.cluster.make(2)
+        error = self.cluster.error(self.leader.replace_member(2, "localhost:7002"), MembershipRefused)
+        self.assertEqual(error.reason, "wrong_address")
+
+    def test_successor_can_lead_without_a_restart(self) -> None:
+        node = self.cluster.make(2)
+        joining = self.join(node)
+        self.cluster.result(self.leader.replace_member(2))
+        self.cluster.result(joining)
+        self.cluster.result(self.leader.promote_member(node.node_id))
+
+        self.cluster.result(self.leader.transfer_leadership(node.node_id))
+        self.cluster.result(node.propose(["time"], forward=False))
+
+    def test_successor_no_longer_asks_to_be_replaced_while_it_waits_for_the_log(self) -> None:
+        node = self.cluster.make(2)
+        _ = node.bootstrap([self.cluster.member(1), self.cluster.member(2)]).addErrback(lambda _stopped: None)
+        self.cluster.until(lambda: bool(problems_of(node, "no_data")))
+        self.cluster.result(self.leader.replace_member(2))
+
+        self.cluster.network.link(self.leader.peer_address, node.peer_address).rejects = True
+        self.cluster.until(lambda: bool(node.cluster_id))
+        self.assertEqual((node.metrics().last.index, problems_of(node, "no_data")), (0, {}))
+
+    def test_node_keeps_waiting_if_it_asks_a_node_that_does_not_know_the_members_yet(self) -> None:
+        newcomer = self.cluster.make(3)
+        _ = self.join(newcomer)
+        self.cluster.until(lambda: bool(newcomer.cluster_id))
+
+        joining = self.join(self.cluster.make(2), newcomer.peer_address)
+        self.cluster.run(2.0, step=0.1)
+        self.cluster.result(self.leader.replace_member(2))
+        self.cluster.result(joining)
+
+    def test_node_that_was_given_a_name_later_is_recognized_by_its_id(self) -> None:
+        self.cluster.names[2] = "db-2"
+        node = self.cluster.make(2)
+        joining = self.join(node)
+        self.cluster.until(lambda: bool(problems_of(node, "no_data")))
+        self.assertNoResult(joining)
+
+    def test_node_that_has_its_name_from_the_list_of_members_can_be_replaced(self) -> None:
+        self.cluster.names[3] = "db-3"
+        self.cluster.result(self.leader.add_learner(3, self.cluster.make(3).peer_address))
+        self.cluster.crash(3)
+        del self.cluster.logs[3], self.cluster.names[3]
+
+        members = [self.cluster.member(1), replace(self.cluster.member(3), name="db-3")]
+        waiting = self.cluster.make(3).bootstrap(members)
+        self.cluster.run(4.0, step=0.1)
+        self.cluster.result(self.leader.replace_member("db-3"))
+        self.cluster.result(waiting)
+
+    def test_member_that_was_replaced_is_accepted_under_its_old_id_in_a_list_of_members(self) -> None:
+        joining = self.join(self.cluster.make(2))
+        self.cluster.result(self.leader.replace_member(2))
+        self.cluster.result(joining)
+        self.cluster.settle()
+
+        self.cluster.crash(1)
+        del self.cluster.logs[1]
+        empty = self.cluster.make(1)
+        _ = empty.bootstrap([self.cluster.member(1), self.cluster.member(2)]).addErrback(lambda _stopped: None)
+        self.cluster.until(lambda: bool(problems_of(empty, "no_data")))
+
+
 class ReplaceLostTestCase(LostDataTestCase):
     """With ``replace_lost``, the leader replaces empty members automatically."""
 
@@ -289,11 +389,12 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({6 + GENERATION}, set(self.ids)))
 
     def assert_not_replaced(self, victim: int, reason: str) -> None:
-        """Check that the member stays, and that the leader logs and returns the reason."""
+        """Check that the member stays, and that the leader logs the reason once, and returns it."""
         lines = log_lines(self)
         self.cluster.run(5.0)
         self.assertTrue(self.settled(*self.ids))
-        self.assertIn(reason, next(line for line in lines if f"node {victim} is not replaced" in line))
+        [logged] = (line for line in lines if f"node {victim} is not replaced" in line)
+        self.assertIn(reason, logged)
         self.assertIn(reason, self.cluster.error(self.leader.replace_member(victim), MembershipRefused).detail)
 
     def test_blank_node_with_another_name_does_not_replace_member(self) -> None:

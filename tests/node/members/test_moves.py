@@ -304,6 +304,27 @@ class OneMovedTests(MoveTestCase):
             self.cluster.result(Deferred.fromCoroutine(parts(leader).admin.correct_address(node_id, "other:7000")))
             self.assertEqual(asked, [planned, former])
 
+    def test_address_that_a_follower_has_found_is_not_recorded_while_the_leader_reaches_the_member(self) -> None:
+        """That also holds while the member has yet to move to a planned address."""
+        leader = self.cluster.leader()
+        finder, member = self.cluster.followers()
+        self.cluster.network.attach("second:7000", member)
+        self.cluster.network.link(finder.peer_address, member.peer_address).rejects = True
+        self.cluster.result(finder.bootstrap([InitialMember(member.node_id, "second:7000")]))
+        self.cluster.run(1.0)
+        self.assertEqual(self.logged(member.node_id).peer_address, member.peer_address)
+
+        self.cluster.result(leader.move_member(member.node_id, "planned:7000", force=True))
+        self.cluster.run(2.0)
+        self.assertEqual(self.logged(member.node_id).peer_address, "planned:7000")
+
+    def test_planned_move_is_complete_once_the_member_responds_at_its_new_address(self) -> None:
+        moving = self.victim()
+        self.cluster.result(self.cluster.leader().move_member(moving, "planned:7000", force=True))
+        self.cluster.network.attach("planned:7000", self.cluster.nodes[moving])
+        self.cluster.until(lambda: not any(self.plans(moving)))
+        self.assertEqual(self.logged(moving).peer_address, "planned:7000")
+
     def test_member_is_found_when_it_moves_back_to_former_address(self) -> None:
         moved = self.victim()
         node, old = self.cluster.nodes[moved], self.cluster.address(moved)

@@ -37,6 +37,27 @@ class NewClusterTests(SynchronousTestCase):
         self.assertEqual(first.voter_ids, {1, 2})
 
 
+class NewLeaderTests(NodeTestCase):
+    """A leader has been elected, but has not committed an entry of its term yet."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.elected = self.follower
+        self.cluster.network.default.delay = (0.02, 0.02)
+        _ = self.leader.transfer_leadership(self.elected.node_id).addErrback(lambda _superseded: None)
+        self.cluster.until(lambda: self.elected.is_leader)
+        self.assertFalse(self.elected.metrics().leads)
+
+    def test_change_waits_for_that_entry(self) -> None:
+        self.cluster.result(self.elected.remove_member(self.leader.node_id, retain=True, forward=False))
+
+    def test_waiting_change_fails_definitely_when_leadership_is_lost(self) -> None:
+        change = self.elected.remove_member(self.leader.node_id, retain=True, forward=False)
+        self.cluster.isolate(self.elected)
+        self.cluster.run(6.0, step=0.1)
+        self.failureResultOf(change, NotLeader)
+
+
 class LongOutageTests(NodeTestCase):
     def cut_off(self) -> ConsensusNode:
         """Return a member that has had no leader for a long time."""
