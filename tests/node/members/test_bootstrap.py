@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 from typing import Any
+from unittest import mock
 
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase
+from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, parts
 from zlayer_consensus.errors import (
     BootstrapMismatch,
     ClusterMismatch,
@@ -16,6 +18,7 @@ from zlayer_consensus.errors import (
     NodeRemoved,
     NodeStopped,
     TargetMismatch,
+    VersionTooOld,
 )
 from zlayer_consensus.network import Envelope, IdentifyReply, IdentifyRequest
 from zlayer_consensus.node import ConsensusNode, InitialMember
@@ -159,6 +162,27 @@ class BootstrapTests(SynchronousTestCase):
         error = self.cluster.error(self.cluster.nodes[1].bootstrap(self.members(1, 3)), BootstrapMismatch)
         self.assertIn("node 2 responds at node3:7000, not node 3", error.detail)
 
+    def test_bootstrap_fails_if_a_blank_node_has_the_listed_name_but_another_id(self) -> None:
+        self.cluster.names[2] = "node-3"
+        self.cluster.network.attach("node3:7000", self.cluster.make(2))
+        self.cluster.error(self.cluster.make(1).bootstrap(self.members(1, 3)), BootstrapMismatch)
+
+    def test_bootstrap_fails_if_an_unlisted_member_of_a_cluster_responds_at_an_address(self) -> None:
+        self.cluster.network.attach("node3:7000", self.cluster.bootstrap(2))
+        error = self.cluster.error(self.cluster.make(1).bootstrap(self.members(1, 3)), BootstrapMismatch)
+        self.assertIn("node 2 responds at node3:7000, not node 3", error.detail)
+
+    def test_bootstrap_completes_only_when_the_first_entry_is_durable(self) -> None:
+        node = self.cluster.make(1)
+        log, disk = self.cluster.logs[1], Deferred[None]()
+        write = log.write
+        with mock.patch.object(log, "write", side_effect=lambda each: disk.addCallback(lambda _: write(each))) as slow:
+            waiting = node.bootstrap()
+            self.cluster.until(lambda: slow.called)
+        self.assertNoResult(waiting)
+        disk.callback(None)
+        self.cluster.result(waiting)
+
     def test_repeated_bootstrap_changes_nothing(self) -> None:
         """A member may call ``bootstrap`` at every start with any list, whose addresses are only used as hints."""
         leader = self.cluster.bootstrap(1, 2, 3)
@@ -236,6 +260,31 @@ class BootstrapTests(SynchronousTestCase):
         self.cluster.settle()
         self.assertEqual(late.voter_ids, {1, 2, 3})
         self.assertEqual(self.cluster.logs[3].identity.origin, self.cluster.logs[1].identity.origin)
+
+    def test_late_initial_member_with_an_older_version_is_refused_and_writes_nothing(self) -> None:
+        self.cluster.version = 2
+        self.late_member()
+        self.cluster.crash(3)
+        self.cluster.version = 1
+        late = self.cluster.make(3)
+        self.cluster.error(late.bootstrap(self.members(1, 2, 3)), VersionTooOld)
+        self.assertEqual((late.cluster_id, late.metrics().last.index), (b"", 0))
+
+    def test_interrupted_bootstrap_finds_a_member_that_has_moved_since(self) -> None:
+        """Its old address is in the stored list, and the new one in the given list."""
+        first, second = self.cluster.make(1), self.cluster.make(2)
+        with mock.patch.object(parts(first).driver, "bootstrap"):
+            _ = first.bootstrap(self.members(1, 2)).addErrback(lambda _stopped: None)
+            self.cluster.result(second.bootstrap(self.members(1, 2)))
+            self.cluster.until(lambda: bool(first.cluster_id))
+        for node_id in (1, 2):
+            self.cluster.crash(node_id)
+
+        self.cluster.addresses[2] = "new:7000"
+        self.cluster.make(2)
+        again = self.cluster.make(1)
+        self.cluster.result(again.bootstrap(self.members(1, 2)), seconds=1.0)
+        self.assertEqual(again.voter_ids, {1, 2})
 
     def test_interrupted_bootstrap_resumes_with_stored_list(self) -> None:
         """A node that stored its cluster identity but crashed before the first entry ignores a new list of members."""

@@ -86,6 +86,32 @@ class CreateClusterTests(SynchronousTestCase):
             self.cluster.result(each)
         self.assertEqual(self.nodes[3].metrics().name, "pod-3")
 
+    def test_node_with_another_name_than_in_the_list_is_refused(self) -> None:
+        members = [self.cluster.member(1)]
+        self.cluster.names[1] = "other"
+        _ = self.cluster.make(1).bootstrap(members, existing=True).addErrback(lambda _stopped: None)
+        self.assertEqual(self.refusal(1), "invalid")
+
+    def test_node_need_not_reach_its_own_address(self) -> None:
+        node = self.start(1, (1,))
+        self.cluster.network.detach(node.peer_address)
+        self.cluster.result(node.create_cluster())
+
+    def test_bootstrap_can_be_called_again_once_the_cluster_is_created(self) -> None:
+        node = self.start(1, (1,))
+        self.cluster.result(node.create_cluster())
+        self.cluster.result(node.bootstrap([self.cluster.member(1)], existing=True))
+
+    def test_node_that_is_not_in_its_list_asks_to_be_added_only_until_it_is(self) -> None:
+        leader = self.cluster.bootstrap(1)
+        node = self.start(2, (1,))
+        self.cluster.until(lambda: bool(problems_of(node, "not_member")))
+
+        with mock.patch.object(parts(leader).peers, "send"):  # so the node gets no entries
+            self.cluster.result(leader.add_learner(2, node.peer_address, blocking=False))
+            self.cluster.until(lambda: bool(node.cluster_id))
+        self.assertEqual((node.metrics().last.index, problems_of(node, "not_member")), (0, {}))
+
     def test_refused_command_has_no_effect_when_the_missing_member_starts(self) -> None:
         self.start(1)
         self.start(2)
@@ -204,6 +230,18 @@ class CreateClusterTests(SynchronousTestCase):
         creating.cancel()
         self.failureResultOf(creating, CancelledError)
         disk.callback(None)
+        self.assert_one_cluster()
+
+    def test_command_that_is_repeated_while_the_disk_is_slow_creates_the_cluster_once(self) -> None:
+        node = self.start(1, (1,))
+        log, disk = self.cluster.logs[1], Deferred[None]()
+        adopt = log.adopt
+        with mock.patch.object(log, "adopt", side_effect=lambda mine: disk.addCallback(lambda _: adopt(mine))):
+            commands = [node.create_cluster(), node.create_cluster()]
+            self.cluster.run(0.1)
+            disk.callback(None)
+        for each in commands:
+            self.cluster.result(each)
         self.assert_one_cluster()
 
     def test_member_follows_a_leader_that_reaches_it_just_as_it_finds_the_cluster_itself(self) -> None:
