@@ -76,6 +76,25 @@ class ForwardSpy:
         return respond(request).addBoth(ended)
 
 
+class Gate:
+    """Holds back the calls of a method until it is opened, and then makes them in their order."""
+
+    def __init__(self, test: SynchronousTestCase, target: object, method: str) -> None:
+        self.held: list[Deferred[None]] = []
+        self._original = getattr(target, method)
+        self._patch = test.patch(target, method, self._hold)
+        test.addCleanup(self.open)
+
+    def _hold(self, *arguments: object) -> Deferred[Any]:
+        self.held.append(Deferred())
+        return self.held[-1].addCallback(lambda _: self._original(*arguments))
+
+    def open(self) -> None:
+        while self.held:
+            self.held.pop(0).callback(None)
+        self._patch.restore()
+
+
 class SentRequest(NamedTuple):
     address: str
     request: RpcRequest

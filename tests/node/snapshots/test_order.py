@@ -8,26 +8,8 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase, parts
+from tests.node._helpers import Gate
 from zlayer_consensus.node._state._recovery import recover
-
-
-class Gate:
-    """Holds back the calls of a method until it is opened, and then makes them in their order."""
-
-    def __init__(self, test: SynchronousTestCase, target: object, method: str) -> None:
-        self.held: list[Deferred[None]] = []
-        self._original = getattr(target, method)
-        self._patch = test.patch(target, method, self._hold)
-        test.addCleanup(self.open)
-
-    def _hold(self, *arguments: object) -> Deferred[Any]:
-        self.held.append(Deferred())
-        return self.held[-1].addCallback(lambda _: self._original(*arguments))
-
-    def open(self) -> None:
-        while self.held:
-            self.held.pop(0).callback(None)
-        self._patch.restore()
 
 
 class OwnSnapshotTests(NodeTestCase):
