@@ -7,10 +7,19 @@ from unittest import TestCase
 
 import pytest
 
-from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_cluster import CoreCluster, Envelope
 from tests.kits.raft.core_scripts import CONFIG
 from zlayer_consensus.errors import InvalidMessage, InvariantBroken
-from zlayer_consensus.raft import MAX_INDEX, AppendReply, AppendRequest, Entry, EntryKind, HeartbeatRequest, LogId
+from zlayer_consensus.raft import (
+    MAX_INDEX,
+    AppendReply,
+    AppendRequest,
+    Effects,
+    Entry,
+    EntryKind,
+    HeartbeatRequest,
+    LogId,
+)
 
 
 def entry(term: int, index: int, payload: bytes = b"") -> Entry:
@@ -308,6 +317,14 @@ class AppendOrderTests(TestCase):
         (reply,) = cluster[1].input("stop").replies
         self.assertFalse(reply.message.success)
 
+    def test_released_append_that_is_overwritten_at_once_is_neither_kept_nor_committed(self) -> None:
+        """No correct leader contradicts itself, but the appends of a non-member must not corrupt the log."""
+        cluster = CoreCluster(3)
+        held = Envelope(source=9, target=1, message=append(3, (0, 1), 2, 2, 2, seq=1), epoch=0)
+        cluster.duplicate(held)  # discards the reply
+        cluster.send_request(1, 9, append(3, (2, 2), 3, stream=1, commit=4))
+        self.assertEqual((terms(cluster, 1), cluster[1].core.commit_index), ([2, 3], 3))
+
 
 class WriteCompletionTests(TestCase):
     """The core learns through inputs that its writes are complete (J-13, J-23, J-24)."""
@@ -413,3 +430,12 @@ class WriteCompletionTests(TestCase):
         cluster[3].start()
         cluster.advance(1.0)
         self.assertEqual(cluster[3].commands, [b"a", b"b", b"c"])
+
+    def test_completion_of_a_write_that_a_later_one_has_covered_is_ignored(self) -> None:
+        cluster = CoreCluster(3)
+        node = cluster[1]
+        cluster.send_request(1, 2, append(1, (0, 1), 1), sync=False)
+        cluster.send_request(1, 2, append(1, (1, 2), 1, seq=1), sync=False)
+        first = node.disk.pending[0]
+        node.sync()
+        self.assertEqual(node.input("persisted", first.seq, first.last), Effects())

@@ -207,6 +207,49 @@ class ElectionTests(TestCase):
             cluster[1].input("tick")
             self.assertEqual([each.target for each in cluster.sent(VoteRequest)], [voter])
 
+    def test_leader_is_elected_with_timeouts_far_below_a_second(self) -> None:
+        cluster = CoreCluster(3, heartbeat_interval_ms=20, election_timeout_min_ms=150, election_timeout_max_ms=300)
+        cluster.advance(0.5)
+        self.assertTrue(cluster.leader().core.leads)
+
+    def test_refusals_of_an_earlier_campaign_do_not_count_in_the_next(self) -> None:
+        """Node 2 refuses both times, and its reply arrives first. Node 1 wins with the vote of node 3."""
+        cluster = CoreCluster(3, logs={1: [], 2: [1], 3: []}, terms={1: 1, 3: 1})
+        candidate = cluster[1]
+        candidate.input("campaign")
+        for request in cluster.sent(VoteRequest):
+            refusal = VoteReply(1, request.message.campaign, True, False)
+            candidate.input("response", request.target, request.message, refusal)
+        cluster.wire.clear()
+        self.assertIs(candidate.role, Role.FOLLOWER)
+
+        candidate.input("campaign")
+        cluster.settle()
+        self.assertIs(candidate.role, Role.LEADER)
+
+    def test_member_starts_as_a_trusted_follower_or_learner(self) -> None:
+        cluster, _ = elected_cluster(2, 3)
+        cluster.restart()
+        self.assertEqual([node.role for node in cluster.nodes.values()], [Role.FOLLOWER, Role.FOLLOWER, Role.LEARNER])
+        self.assertFalse(cluster[2].core.distrusted)
+
+    def test_each_change_of_role_term_or_leader_is_reported_once(self) -> None:
+        cluster = CoreCluster(3)
+        candidate = cluster[1]
+        candidate.changes.clear()
+        cluster.elect(1)
+        cluster.advance(0.5)
+        reported = [(change.role, change.term, change.leader_id) for change in candidate.changes]
+        self.assertEqual(reported, [(Role.PRE_CANDIDATE, 0, None), (Role.CANDIDATE, 1, None), (Role.LEADER, 1, 1)])
+
+    def test_member_with_the_highest_random_number_campaigns_within_the_longest_election_timeout(self) -> None:
+        cluster = CoreCluster(2)
+        cluster[2].crash()
+        cluster[1].random = lambda: 0.999
+        cluster[1].restart()
+        cluster.advance(cluster.config.election_timeout_max)
+        self.assertIs(cluster[1].role, Role.PRE_CANDIDATE)
+
 
 class ElectionTimerTests(TestCase):
     """A voter leaves the others an election timeout in which to become the leader, or to show that they lead."""

@@ -166,6 +166,20 @@ class InterruptedChangeTests(TestCase):
         cluster.advance(15.0)
         self.assertEqual((cluster.leader().id, cluster[2].core.committed_membership.all_voters), (2, {2}))
 
+    def test_commit_of_an_earlier_entry_neither_ends_a_joint_configuration_nor_completes_a_change(self) -> None:
+        """Only the command before the configuration reaches the followers (J-67)."""
+        for change in (voters(1, 2), AddLearner(member(4))):
+            with self.subTest(change=change):
+                cluster, leader = elected_cluster(3)
+                leader.propose(b"a")
+                leader.change("change", change)
+                configuration = leader.core.last
+                for peer in (2, 3):
+                    cluster.drop(cluster.sent(AppendRequest, 1, peer)[-1])
+                cluster.settle()
+                self.assertEqual(leader.commands, [b"a"])
+                self.assertEqual((leader.core.last, leader.done), (configuration, {}))
+
 
 class CampaignWithOldConfigurationTests(TestCase):
     @pytest.mark.slow

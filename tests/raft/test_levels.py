@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from unittest import TestCase
 
 from tests.kits.raft.core_cluster import CoreCluster
-from tests.kits.raft.core_scripts import elected_cluster, voters
+from tests.kits.raft.core_scripts import CONFIG, elected_cluster, voters
 from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import VersionTooOld
 from zlayer_consensus.raft import (
@@ -13,6 +14,7 @@ from zlayer_consensus.raft import (
     MAX_INDEX,
     AppendRequest,
     ChangeAddress,
+    Entry,
     EntryKind,
     FeatureLevels,
     HeartbeatReply,
@@ -116,6 +118,17 @@ class OfferTests(LevelsCase):
         self.cluster.advance(0.5)
         self.assert_levels(NEW, SCHEMA)
 
+    def test_running_member_stops_when_it_commits_a_level_that_it_does_not_understand(self) -> None:
+        """It may have been started with an older release just after its offer."""
+        for needed in (FIRST_LEVELS._replace(toolkit=2), FIRST_LEVELS._replace(application=2)):
+            with self.subTest(needed=needed):
+                cluster = CoreCluster(3)
+                raised = replace(cluster.membership, levels=needed)
+                entry = Entry.make(2, 1, EntryKind.CONFIG, raised.encode())
+                cluster.send_request(1, 2, AppendRequest(1, 0, 0, CONFIG, (entry,), commit=1))
+                with self.assertRaises(VersionTooOld):
+                    cluster.send_request(1, 2, HeartbeatRequest(term=1, commit=entry.index, round=1))
+
 
 class WaitingTests(LevelsCase):
     """All members offer new levels, which wait for a comparison of their states."""
@@ -182,6 +195,12 @@ class WaitingTests(LevelsCase):
         self.cluster.loses = lambda each: isinstance(each.message, TimeoutNowRequest)
         self.leader.input("transfer", "transfer", 2)
         self.assert_levels_wait()
+
+    def test_levels_do_not_wait_for_a_comparison_unless_the_driver_asks_for_that(self) -> None:
+        self.cluster.restart()
+        self.cluster.elect(1)
+        self.cluster.advance(0.5)
+        self.assert_levels(NEW, SCHEMA)
 
 
 class InitialStateTests(TestCase):

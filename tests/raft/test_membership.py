@@ -15,6 +15,7 @@ from zlayer_consensus.raft import (
     AddLearner,
     AppendRequest,
     ChangeAddress,
+    Effects,
     HeartbeatRequest,
     LogId,
     Member,
@@ -249,6 +250,10 @@ class RefusedChangeTests(TestCase):
         leader.change("add", AddLearner(member(2)))
         self.assertIn("4 is free", str(leader.refused["add"]))
 
+    def test_node_that_is_no_member_has_not_caught_up(self) -> None:
+        _, leader = elected_cluster(1)
+        self.assertFalse(leader.core.is_caught_up(77))
+
 
 class RemovedLeaderTests(TestCase):
     def test_refusal_does_not_name_a_leader_that_was_removed(self) -> None:
@@ -398,6 +403,38 @@ class MembershipChangeTests(TestCase):
             self.assertEqual(node.core.membership.outgoing, {1, 2, 3})
             self.assertEqual(node.core.committed_membership.voters, {1, 2, 3})
         self.assertEqual(cluster[3].core.membership.voters, {1, 2, 3})
+
+    def test_completed_change_gets_no_second_outcome_when_the_leader_steps_down(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.change("add", AddLearner(member(4)))
+        cluster.settle()
+        self.assertIn("add", leader.done)
+        leader.input("stand_aside", True)
+        self.assertEqual(leader.refused, {})
+
+    def test_configuration_is_reported_when_it_is_committed_and_not_with_later_commands(self) -> None:
+        cluster, leader = elected_cluster(3)
+        reported: dict[int, Membership] = {}
+
+        def record(node: Node, name: str, arguments: object, effects: Effects) -> None:
+            if effects.committed_membership is not None:
+                reported[node.id] = effects.committed_membership
+
+        cluster.on_step = record
+        leader.change("add", AddLearner(member(4)))
+        leader.write(b"a", seconds=0.1)
+        self.assertEqual(reported, dict.fromkeys((1, 2, 3), leader.core.membership))
+
+        reported.clear()
+        leader.write(b"b", seconds=0.1)
+        self.assertEqual(reported, {})
+
+    def test_configuration_that_the_leader_appends_by_itself_has_the_time_of_the_entry_before_it(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("change_membership", "shrink", voters(1, 2), 1_000_000)
+        cluster.settle()
+        joint, final = leader.machine[-2:]
+        self.assertEqual((joint.time_ms, final.time_ms), (1_000_000, 1_000_000))
 
 
 class RemovalTests(TestCase):
@@ -641,3 +678,9 @@ class DepartureTests(TestCase):
         self.cluster[4].hold_disk = True
         self.remove(self.cluster.config.election_timeout_min + 0.5)
         self.assertNotIn(4, self.leader.core.progress())
+
+    def test_address_of_a_slow_peer_is_kept_during_the_next_change(self) -> None:
+        self.cluster[4].hold_disk = True
+        self.remove(0.3)
+        self.leader.change("move", ChangeAddress(2, "new:1", "new:2"))
+        self.assertEqual(self.leader.core.member(4), member(4))

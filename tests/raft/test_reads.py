@@ -431,6 +431,19 @@ class FollowerReadTests(TestCase):
         self.assertEqual(cluster[2].reads, {})
         self.assertIsInstance(cluster[2].refused["read"], NotLeader)
 
+    def test_reads_that_failed_with_a_leader_change_get_no_second_outcome(self) -> None:
+        cluster, _ = elected_cluster(3)
+        follower = cluster[3]
+        follower.input("read", "asked")
+        follower.input("read", "waiting")
+        cluster.wire.clear()
+        cluster.elect(2)
+        self.assertEqual(set(follower.refused), {"asked", "waiting"})
+
+        follower.input("read", "later")
+        cluster.settle()
+        self.assertEqual(set(follower.reads), {"later"})
+
 
 class LazyReadTests(TestCase):
     """A lazy read is linearizable too, but it waits for the regular heartbeats instead of causing extra ones."""

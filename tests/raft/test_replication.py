@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from unittest import TestCase
 
-from tests.kits.raft.core_cluster import CoreCluster
+from tests.kits.raft.core_cluster import CoreCluster, Node
 from tests.kits.raft.core_scripts import CONFIG, numbers
 from zlayer_consensus.errors import InvariantBroken, NotLeader
 from zlayer_consensus.raft import (
     AppendReply,
     AppendRequest,
+    Effects,
     Entry,
     EntryKind,
     NewEntry,
@@ -205,6 +206,18 @@ class ConvergenceTests(TestCase):
                 self.assertGreater(seen, position)
                 cluster.advance(6.0)
                 self.assertEqual(cluster[3].commands, numbers(8), (position, kind))
+
+    def test_entries_that_are_read_from_the_store_are_sent_in_appends_of_limited_length(self) -> None:
+        cluster = CoreCluster(3, logs={1: [1] * 30, 2: [1] * 30, 3: [1]}, max_payload_entries=5)
+        lengths: list[int] = []
+
+        def record(node: Node, name: str, arguments: object, effects: Effects) -> None:
+            lengths.extend(len(send.message.entries) for send in effects.send if type(send.message) is AppendRequest)
+
+        cluster.on_step = record
+        cluster.elect(1)
+        self.assertEqual(cluster[3].log, cluster[1].log)
+        self.assertEqual(max(lengths), 5)
 
 
 class ProposalTests(TestCase):

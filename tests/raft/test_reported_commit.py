@@ -5,7 +5,7 @@ from __future__ import annotations
 from unittest import TestCase
 
 from tests.kits.raft.core_scripts import elected_cluster
-from zlayer_consensus.raft import AppendRequest
+from zlayer_consensus.raft import AppendRequest, Entry, EntryKind
 
 
 class ReportedCommitTests(TestCase):
@@ -47,3 +47,14 @@ class ReportedCommitTests(TestCase):
         self.assertGreaterEqual(former.core.last.index, leader.core.commit_index)
         former.input("reported_commit", leader.id, leader.core.term, leader.core.commit_index)
         self.assertEqual(former.core.commit_index, before)
+
+    def test_commit_reported_by_a_former_leader_does_not_commit_the_entries_of_the_next(self) -> None:
+        """The report may have been false, if it came from a non-member that claimed to lead."""
+        cluster, leader = elected_cluster()
+        follower = cluster[3]
+        last = follower.core.last
+        follower.input("reported_commit", 1, leader.core.term, last.index + 1)
+
+        entry = Entry.make(last.index + 1, last.term + 1, EntryKind.COMMAND, b"x")
+        reply = cluster.send_request(3, 2, AppendRequest(entry.term, 0, 0, last, (entry,), commit=last.index))
+        self.assertEqual((reply.success, follower.commands), (True, []))

@@ -300,6 +300,14 @@ class CatchingUpTests(TestCase):
         self.assertEqual(self.leader.core.purged.index, last)
         self.assertFalse(self.is_log_kept())
 
+    def test_log_is_not_kept_for_a_member_whose_disk_is_full(self) -> None:
+        """Node 2 is full as well, so node 3 does not simply get the newer snapshot."""
+        self.cluster.hold_transfers = True
+        for node_id in (2, 3):
+            self.cluster[node_id].input("space", True)
+        self.cluster.advance(0.5)
+        self.assertFalse(self.is_log_kept())
+
 
 class SnapshotInstallTests(TestCase):
     """How a follower handles a leader's snapshot."""
@@ -508,6 +516,49 @@ class SnapshotInstallTests(TestCase):
         last = LogId(term, cluster[3].core.commit_index)
         _, effects = cluster[3].core.snapshot_offered(2, term, last, cluster.now)
         self.assertIsInstance(effects.fatal, InvariantBroken)
+
+    def test_commit_index_after_a_restart_includes_the_snapshot_before_it_is_applied(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.write(b"a")
+        point = leader.snapshot()
+        start = replace(leader.disk.start(), last_applied=0)
+        core = RaftCore(node_id=1, config=cluster.config, start=start, random=lambda: 0.5, now=cluster.now)
+        self.assertEqual(core.commit_index, point.last.index)
+
+    def test_core_does_not_start_without_the_last_entry_unless_the_snapshot_ends_there(self) -> None:
+        """It would not know the cluster time, which must never go back."""
+        cluster, leader = elected_cluster(1)
+        older = leader.snapshot()
+        leader.write(b"a")
+        for snapshot in (None, older):
+            start = replace(leader.disk.start(), tail=(), snapshot=snapshot)
+            with self.assertRaisesRegex(ValueError, "last entry"):
+                RaftCore(node_id=1, config=cluster.config, start=start, random=lambda: 0.5, now=cluster.now)
+
+    def test_no_op_after_an_installed_snapshot_has_its_wall_clock_time(self) -> None:
+        cluster, leader = elected_cluster(3, max_in_snapshot_log_to_keep=0)
+        cluster[3].crash()
+        leader.propose(b"a", time_ms=1_000_000)
+        cluster.settle()
+        leader.snapshot()
+        cluster[3].start()
+        cluster.advance(0.5)
+        no_op = cluster.elect(3).machine[-1]
+        self.assertEqual((no_op.kind, no_op.time_ms), (EntryKind.NOOP, 1_000_000))
+
+    def test_write_of_a_longer_log_that_a_snapshot_has_replaced_does_not_make_later_entries_durable(self) -> None:
+        """Entry 5 is written before the install, and again with another term after it (J-24)."""
+        cluster, node = self.follower([1])
+        replaced = tuple(Entry.make(index, 5, EntryKind.NOOP) for index in (3, 4, 5))
+        cluster.send_request(1, 2, AppendRequest(5, 1, 0, LogId(1, 2), replaced, commit=0), sync=False)
+
+        last = LogId(6, 4)
+        self.offer(cluster, last, term=6, sender=3)
+        self.install(cluster, last)
+        later = Entry.make(5, 6, EntryKind.NOOP)
+        cluster.send_request(1, 3, AppendRequest(6, 0, 0, last, (later,), commit=0), sync=False)
+        node.sync(1)
+        self.assertLess(node.core.durable, later.index)
 
 
 class SnapshotConfigurationTests(TestCase):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from unittest import TestCase
 
-from tests.kits.raft.core_cluster import CoreCluster, Node
-from tests.kits.raft.core_scripts import cluster_with_commands, elected_cluster, numbers
+from tests.kits.raft.core_cluster import CoreCluster, Node, member
+from tests.kits.raft.core_scripts import cluster_with_commands, elected_cluster, numbers, voters
 from zlayer_consensus.errors import OutOfSpace
-from zlayer_consensus.raft import CANNOT_LEAD, AppendReply, AppendRequest, NewEntry, Role, TimeoutNowRequest
+from zlayer_consensus.raft import CANNOT_LEAD, AddLearner, AppendReply, AppendRequest, NewEntry, Role, TimeoutNowRequest
 
 
 def fill_disks(cluster: CoreCluster, *node_ids: int) -> None:
@@ -161,6 +161,55 @@ class FullFollowerTests(TestCase):
         cluster[1].snapshot()
         self.assertEqual({transfer.request.peer for transfer in cluster.transfers}, {4, 5})
 
+    def test_full_follower_that_restarts_learns_the_commit_index(self) -> None:
+        """It needs an append without entries to verify its log."""
+        cluster = cluster_with_commands()
+        cluster[1].write(b"a")
+        cluster[3].restart()
+        fill_disks(cluster, 3)
+        cluster.advance(1.0)
+        self.assertEqual(cluster[3].commands, cluster[1].commands)
+
+    def test_full_follower_that_is_needed_gets_the_log_in_place_of_a_snapshot_unless_that_is_purged(self) -> None:
+        """Node 3 lacks one entry. The snapshot in transfer may not fit on its disk."""
+        for is_purged in (False, True):
+            with self.subTest(is_purged=is_purged):
+                cluster = with_full_disks(3)
+                cluster.hold_transfers = True
+                leader = cluster[1]
+                leader.write(b"missed")
+                missed = leader.snapshot().last.index
+                leader.input("purge", missed if is_purged else missed - 1, needs_space=True)
+
+                fill_disks(cluster, 2)
+                cluster.advance(0.5)
+                self.assertEqual(len(cluster.transfers), 1)
+                self.assertEqual(leader.core.progress()[3].state, "snapshot" if is_purged else "replicate")
+
+    def test_snapshot_transfer_to_a_full_follower_goes_on_while_the_others_are_a_majority(self) -> None:
+        cluster = with_full_disks(3)
+        cluster.hold_transfers = True
+        cluster[1].write(b"missed")
+        cluster[1].snapshot()
+        cluster[1].write(b"later", seconds=0.5)
+        self.assertEqual(len(cluster.transfers), 1)
+
+    def test_blank_member_starts_from_the_snapshot_unless_it_is_full_and_no_majority_has_space(self) -> None:
+        """The old entries may have been written for older code. But only entries can be stored in the reserve."""
+        for full, gets_snapshot in (((), True), ((4,), True), ((2, 3), True), ((2, 3, 4), False)):
+            with self.subTest(full=full):
+                cluster = cluster_with_commands()
+                cluster[1].snapshot()
+                blank = cluster.add_blank(4)
+                cluster.hold_transfers = True
+                fill_disks(cluster, *full)
+                cluster.advance(0.5)
+
+                cluster[1].change("add", AddLearner(member(4)))
+                cluster.advance(0.5)
+                self.assertEqual(cluster[1].core.progress()[4].state == "snapshot", gets_snapshot)
+                self.assertEqual(blank.commands, [] if gets_snapshot else cluster[1].commands)
+
 
 class FullLeaderTests(TestCase):
     """The disk of the leader is full, or the disks of a majority are (S-10)."""
@@ -310,3 +359,23 @@ class FullLeaderTests(TestCase):
                 leader = with_full_disks(*full)[1]
                 leader.input("transfer", "transfer", None)
                 self.assertIn(leader.core.transferring, targets)
+
+    def test_full_leader_that_cannot_hand_over_refuses_proposals_although_the_others_have_space(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.core.rank_voters({1: 1, 2: CANNOT_LEAD, 3: CANNOT_LEAD})
+        fill_disks(cluster, 1)
+        self.assertIsNone(leader.propose(b"x"))
+        self.assertIsInstance(leader.refused["propose"], OutOfSpace)
+
+    def test_full_leader_hands_over_soon_after_another_voter_has_space_again(self) -> None:
+        cluster = with_full_disks(2, 3, 1)
+        cluster[3].input("space", False)
+        cluster.advance(1.0)
+        self.assertEqual(cluster.leader().id, 3)
+
+    def test_writes_resume_when_the_full_members_have_lost_their_votes(self) -> None:
+        cluster = with_full_disks(2, 3)
+        cluster[1].change("shrink", voters(1, retain=True))
+        cluster.advance(0.5)
+        self.assertIn("shrink", cluster[1].done)
+        self.assertIsNotNone(cluster[1].propose(b"x"))

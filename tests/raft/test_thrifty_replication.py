@@ -177,6 +177,25 @@ class DeferredAppendTests(TestCase):
         cluster.advance(cluster.config.election_timeout_max)
         self.assertEqual([len(cluster[2].commands), len(cluster[3].commands)], [BURST, BURST])
 
+    def test_entries_are_not_deferred_if_they_are_many_or_large(self) -> None:
+        batches = {
+            "many": [b"a"] * SPARED_ENTRIES,
+            "one large": [bytes(SPARED_BYTES)],
+            "large together": [bytes(SPARED_BYTES // 2)] * 3,
+        }
+        for name, batch in batches.items():
+            with self.subTest(name):
+                _, leader = elected_cluster(3)
+                greatest_lags(leader, BEFORE_SPARING)
+                leader.write(*batch)
+                self.assertEqual(leader.core.progress()[3].lag, 0)
+
+    def test_entries_that_were_deferred_for_two_peers_are_read_from_the_store_for_both(self) -> None:
+        cluster, leader = elected_cluster(5, _log_cache_bytes=0)
+        greatest_lags(leader, BURST)
+        cluster.advance(0.5)
+        self.assertEqual([len(node.commands) for node in cluster.nodes.values()], [BURST] * 5)
+
 
 class ReadConfirmationTests(TestCase):
     """A busy leader asks only a majority to confirm each read."""
@@ -237,3 +256,17 @@ class ReadConfirmationTests(TestCase):
         leader.write(b"a")
         read(leader, 1)
         self.assertEqual(cluster[3].commands, [b"a"])
+
+    def test_peer_with_deferred_entries_gets_few_heartbeats_while_reads_and_writes_alternate(self) -> None:
+        cluster, leader = elected_cluster(3)
+
+        def alternate() -> None:
+            for _ in range(BURST):
+                leader.write(b"a")
+                read(leader, 1)
+
+        alternate()
+        cluster.delivered.clear()
+        alternate()
+        to_spared_peer = cluster.delivered[HeartbeatRequest] - BURST
+        self.assertLess(to_spared_peer, BURST // 4)

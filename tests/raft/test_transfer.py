@@ -13,6 +13,7 @@ from zlayer_consensus.raft import (
     HeartbeatRequest,
     RemoveLearner,
     Role,
+    SteppedDown,
     TimeoutNowReply,
     TimeoutNowRequest,
     VoteRequest,
@@ -259,3 +260,26 @@ class TransferTests(TestCase):
         leader.input("send_failed", 3, TimeoutNowRequest(term - 1))
         leader.input("tick")
         self.assertEqual(len(cluster.sent(TimeoutNowRequest)), 1)
+
+    def test_pending_read_and_transfer_both_fail_when_another_node_leads(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.input("read", "read")
+        leader.input("transfer", "transfer", 3)
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=0, round=1))
+        self.assertIsInstance(leader.refused["read"], NotLeader)
+        self.assertIsInstance(leader.refused["transfer"], TransferFailed)
+
+    def test_leader_that_is_deposed_before_it_has_sent_timeout_now_does_not_report_a_transfer(self) -> None:
+        cluster, leader = elected_cluster(3)
+        leader.propose(b"the target lacks this")
+        leader.input("transfer", "transfer", 3)
+        cluster.send_request(1, 2, HeartbeatRequest(term=2, commit=0, round=1))
+        self.assertEqual(leader.stepped_down, [SteppedDown("newer_term", 2)])
+
+    def test_leader_that_loses_its_quorum_during_a_transfer_reports_that_as_the_reason(self) -> None:
+        cluster, leader = elected_cluster(3)
+        cluster.isolate(1)
+        cluster.advance(1.0)
+        leader.input("transfer", "transfer", 3)
+        cluster.advance(cluster.config.election_timeout_max)
+        self.assertEqual(leader.stepped_down, [SteppedDown("no_quorum")])
