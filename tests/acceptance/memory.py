@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import ctypes
 import os
 import socket
 import ssl
@@ -31,10 +32,12 @@ __all__ = ["CONNECTIONS", "RAFT", "VALUE_BYTES", "FreezingCluster", "MemorySoak"
 
 RAFT = {**LONG_TIMEOUTS, "snapshot_logs_since_last": 200, "max_in_snapshot_log_to_keep": 20}
 GROWTH_MEGABYTES = 40
-"""How much a node's peak may grow after the first round. Responses that are never read take 60 MB in each round."""
+"""How much a node may grow after the first round. Responses that are never read take 60 MB in each round."""
 CONNECTIONS = 40
 """The number of connections of each kind in one round."""
 VALUE_BYTES = 1_500_000
+_M_MMAP_THRESHOLD = -3
+"""The option of glibc's ``mallopt`` for the size from which on a block is returned to the system when it is freed."""
 _PAGE = b"GET /ui/uplot.js HTTP/1.1\r\nHost: localhost\r\n\r\n"
 _EVENTS = b"GET /v1/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -43,11 +46,14 @@ class FreezingCluster(ForkedCluster):
     """Nodes that freeze their objects at every full collection, as they do on a busy machine, and collect often."""
 
     def _spawn(self, node: LocalNode, arguments: list[str]) -> subprocess.Popen[bytes]:
-        return ForkedNode(node.directory, arguments, node.log_path, node.log_path, _freeze_often)
+        return ForkedNode(node.directory, arguments, node.log_path, node.log_path, _prepare_process)
 
 
-def _freeze_often() -> None:
+def _prepare_process() -> None:
     vars(_gc).update(_LONG=0.0, _OLDER=1, _IDLE_INTERVAL=_gc._INTERVAL)
+
+    # Otherwise large buffers fragment the heap, which then varies by 40 MB from round to round, like a leak.
+    ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, VALUE_BYTES // 2)
 
 
 class MemorySoak:
@@ -65,7 +71,10 @@ class MemorySoak:
         self._context.check_hostname = False
 
     async def run(self) -> None:
-        """Run all rounds, and compare the peak memory after each with that after the first."""
+        """Run all rounds, and compare the memory that is left after each with that after the first.
+
+        The peak says less. On a busy machine, it varies by 50 MB from round to round, although nothing is left.
+        """
         harness = self._harness
         await self._start()
         first: dict[int, float] = {}
@@ -102,12 +111,17 @@ class MemorySoak:
         return [large, _PAGE * 20, _EVENTS, large[:20]]
 
     async def _round(self) -> None:
+        files_before = self._open_files()
         with ExitStack() as sockets:
             for request in self._unread_requests():
                 for _ in range(CONNECTIONS):
                     sockets.enter_context(self._connect()).sendall(request)
             await self._use_application()
             await self._members.shrink(await self._members.grow())
+
+        # The node spreads the closing over time. Its other connections and files vary by a few.
+        most_files = files_before + CONNECTIONS // 4
+        await self._harness.until(lambda: self._open_files() <= most_files, "node 1 has closed the connections")
 
     async def _use_application(self) -> None:
         """Let clients with sessions come and go at the other nodes, each with live queries of a large value."""
@@ -158,12 +172,18 @@ class MemorySoak:
         except OSError:
             return False
 
+    def _open_files(self) -> int:
+        return len(os.listdir(f"/proc/{self._pid(1)}/fd"))
+
     def _megabytes(self, node_id: int) -> float:
+        with open(f"/proc/{self._pid(node_id)}/status", encoding="ascii") as file:
+            [line] = [line for line in file if line.startswith("VmRSS:")]
+        return int(line.split()[1]) * 1024 / 1e6
+
+    def _pid(self, node_id: int) -> int:
         process = self._harness.cluster.nodes[node_id].process
         assert process is not None
-        with open(f"/proc/{process.pid}/status", encoding="ascii") as file:
-            [line] = [line for line in file if line.startswith("VmHWM:")]
-        return int(line.split()[1]) * 1024 / 1e6
+        return process.pid
 
 
 def main(kind: type[MemorySoak] = MemorySoak, keys: Keys | None = None) -> int:
