@@ -8,6 +8,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, parts, propose_all
+from tests.node._helpers import Gate
 
 ADD = ["add", "n", 1]
 
@@ -59,8 +60,8 @@ class EndOfTransferTests(SynchronousTestCase):
         self.cluster.network.heal()
         self.assertEqual(self.cluster.result(waiting), index)
 
-    def test_member_that_catches_up_while_the_snapshot_is_synced_goes_on_applying(self) -> None:
-        """A new leader sends it the entries, so that it no longer needs the snapshot of the former leader."""
+    def receive_snapshot(self) -> Deferred[None]:
+        """Run until the member syncs the leader's snapshot; return a Deferred that lets it finish that."""
         store = self.behind._runtime.store
         make_receiver = store.receiver
         syncs: list[Deferred[None]] = []
@@ -79,10 +80,35 @@ class EndOfTransferTests(SynchronousTestCase):
         self.patch(store, "receiver", slow_receiver)
         self.cluster.network.heal()
         self.cluster.until(lambda: bool(syncs))
+        return syncs[0]
+
+    def catch_up_from_entries(self) -> None:
+        """Let a new leader send the entries, so that the member no longer needs the snapshot of the former leader."""
         self.cluster.result(self.leader.transfer_leadership(self.other.node_id))
         self.cluster.until(lambda: self.behind.machine.state == {"n": 5})
 
-        syncs[0].callback(None)
+    def test_own_snapshot_is_dropped_if_a_newer_one_is_received_while_it_is_written(self) -> None:
+        store = self.behind._runtime.store
+        sync = self.receive_snapshot()
+        own_snapshot = Gate(self, parts(self.behind).driver, "until_durable")
+        taking = self.behind.snapshot()
+        self.cluster.until(lambda: bool(own_snapshot.held))
+        self.catch_up_from_entries()
+        sync.callback(None)
+        self.cluster.until(lambda: store.newest() is not None)
+        received = store.newest()
+
+        own_snapshot.open()
+        self.cluster.result(taking)
+        self.assertEqual(store.newest(), received)
+        self.cluster.result(self.behind.snapshot())
+
+    def test_member_that_catches_up_while_the_snapshot_is_synced_goes_on_applying(self) -> None:
+        store = self.behind._runtime.store
+        sync = self.receive_snapshot()
+        self.catch_up_from_entries()
+
+        sync.callback(None)
         self.cluster.until(lambda: store.newest() is not None)
         self.cluster.result(self.other.propose(ADD))
         self.cluster.until(lambda: self.behind.machine.state == {"n": 6})

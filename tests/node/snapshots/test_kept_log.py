@@ -31,6 +31,12 @@ class OlderSnapshotTests(SynchronousTestCase):
     def purged(self) -> int:
         return self.node.metrics().purged
 
+    def test_log_goes_back_to_the_older_snapshot(self) -> None:
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
+        first = self.write_and_save(AT_ONCE)
+        self.write_and_save(AT_ONCE)
+        self.assertEqual(self.purged, first)
+
     @pytest.mark.slow
     def test_log_goes_back_to_its_start_and_then_to_the_older_snapshot_also_after_a_restart(self) -> None:
         self.start(DiskCluster(self))

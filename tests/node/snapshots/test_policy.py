@@ -8,7 +8,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster
+from tests.kits.simulated_nodes.node_cluster import ChunkedMachine, NodeCluster, propose_all
 from zlayer_consensus.node._snapshots import _builder
 from zlayer_consensus.storage import ApplyContext, MemStateMachine
 
@@ -55,6 +55,13 @@ class SnapshotPolicyTests(SynchronousTestCase):
         for _ in range(commands):
             self.cluster.result(self.node.propose(["set", "b", bytes(size)]))
         return self.machine.snapshots - before
+
+    def test_first_snapshot_is_taken_after_a_number_of_entries(self) -> None:
+        self.patch(_builder, "_DEFAULT_ENTRIES", ENTRIES)
+        cluster = NodeCluster(self)
+        node = cluster.bootstrap(1)
+        cluster.result(propose_all(node, [["add", "n", 1]] * ENTRIES))
+        cluster.until(lambda: node.metrics().snapshot is not None, 1.0)
 
     def test_small_state_is_snapshotted_after_a_number_of_entries(self) -> None:
         self.start(LARGE - 5000)

@@ -82,6 +82,17 @@ class CallsFromApplyTests(SynchronousTestCase):
             self.assertEqual(self.state_after_a_kill(), {"n": 1, "copy": 1})
             self.assertEqual(position.index, index)
 
+    def test_snapshot_from_apply_has_the_command_although_the_entry_before_it_is_saved(self) -> None:
+        node = self.start(lambda node: node.snapshot())
+        self.cluster.result(node.snapshot())
+        index = self.cluster.result(node.propose_with_index(ADD, retry=False)).index
+        self.assertEqual(self.cluster.result(self.calls[0]).index, index)
+
+    def test_call_from_apply_that_reaches_the_core_does_not_apply_the_command_again(self) -> None:
+        node = self.start(lambda node: node.trigger("heartbeat"))
+        self.cluster.result(node.propose(ADD, retry=False))
+        self.assertEqual(node.machine.state, {"n": 1, "copy": 1})
+
     def test_snapshot_from_on_timer_has_the_timer_once(self) -> None:
         node = self.start(lambda node: node.snapshot())
         self.cluster.result(node.propose("later"))

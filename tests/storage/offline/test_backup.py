@@ -378,6 +378,12 @@ class NodeBackupTests(NodeTestCase):
         close.assert_called_once()
         self.backup_of(self.leader)
 
+    def test_open_backup_fails_once_the_node_has_stopped(self) -> None:
+        backup = self.cluster.result(self.leader.serving.open_backup())
+        self.addCleanup(backup.close)
+        self.cluster.stop(self.leader.node_id)
+        self.failureResultOf(Deferred.fromCoroutine(backup.read()), NodeStopped)
+
     def test_backup_contains_exactly_the_writes_acknowledged_before_it(self) -> None:
         """A backup from the leader or a follower has the write before the request, but not one after it."""
         for node in (self.leader, self.follower):

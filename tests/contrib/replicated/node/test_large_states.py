@@ -50,6 +50,16 @@ class ShutdownTests(ClassTestCase):
     def test_class_tries_to_save_a_small_state_although_it_was_slow_once(self) -> None:
         self.assertEqual(self.snapshots_at_stop(100, 6.0), 1)
 
+    def test_class_finishes_the_snapshot_that_is_under_way(self) -> None:
+        node, started = self.start(Blob, 1), list[float]()
+        self.propose(Blob.put(100))
+        self.patch(node.machine, "snapshot", slowly(node.machine, self.cluster.clock, 0.5, started))
+        taking = node.snapshot()
+        self.cluster.until(lambda: bool(started))
+        self.cluster.stop(1)
+        self.successResultOf(taking)
+        self.assertEqual(len(started), 1)
+
     def test_class_goes_by_the_size_if_it_has_timed_no_snapshot(self) -> None:
         self.patch(_builder, "_BYTES_PER_SECOND", LARGE / 4)
         self.assertEqual([self.snapshots_at_stop(size, None) for size in (LARGE, 2 * LARGE)], [1, 0])
