@@ -376,6 +376,19 @@ class WriteCompletionTests(TestCase):
             cluster[1].sync(1)
             self.assertEqual(cluster[1].core.durable, durable)
 
+    def test_late_completion_of_the_first_write_of_a_rewritten_entry_does_not_make_it_durable(self) -> None:
+        """Entry 4 is written, removed by the leader of term 3, and is now being written again (J-23, J-24)."""
+        cluster = CoreCluster(3, logs={1: [1]})
+        node = cluster[1]
+        cluster.send_request(1, 2, append(2, (1, 2), 2, 2), sync=False)
+        first = node.disk.pending[0]
+        cluster.send_request(1, 3, append(3, (1, 2), 3))
+        cluster.send_request(1, 2, append(4, (1, 2), 2))
+        cluster.send_request(1, 2, append(4, (2, 3), 2, seq=1), sync=False)
+
+        node.input("persisted", first.seq, first.last)
+        self.assertEqual(node.core.durable, 3)
+
     def test_write_from_before_a_snapshot_install_does_not_count_as_durable(self) -> None:
         """The snapshot replaces the log, so earlier writes say nothing about the new log (J-24)."""
         cluster = CoreCluster(2, max_in_snapshot_log_to_keep=0)

@@ -325,6 +325,17 @@ class PreVoteTests(TestCase):
         cluster.deliver(*cluster.sent(VoteRequest))
         self.assertEqual((leader.role, cluster[2].core.leader_id), (Role.LEADER, 1))
 
+    def test_pre_vote_of_a_former_target_of_a_transfer_does_not_depose_a_live_leader(self) -> None:
+        """The permission to disregard the leader ends with the election of the transfer (H-09)."""
+        cluster, former = elected_cluster(3)
+        former.input("transfer", "transfer", 3)
+        cluster.settle()
+        leader = cluster.elect(2)
+
+        cluster[3].input("campaign")
+        cluster.advance(0.5)
+        self.assertEqual(leader.stepped_down, [])
+
     def test_node_with_newer_log_but_older_term_is_elected(self) -> None:
         """Node 2 has the newer log. It learns the newer term from the refusal of node 1, and then wins (H-07, J-04)."""
         cluster = CoreCluster(3, logs={1: [1], 2: [1, 3], 3: []}, terms={1: 5, 2: 3})

@@ -231,6 +231,15 @@ class PurgeTests(TestCase):
         with self.assertRaisesRegex(InvariantBroken, "durable"):
             leader.input("snapshot_taken", point)
 
+    def test_repeated_purge_keeps_the_terms_of_later_entries(self) -> None:
+        """With wrong terms, a leader and its followers would disagree about which entries match (§5.3)."""
+        cluster = CoreCluster(1, logs={1: [1, 2, 3]})
+        leader = cluster.elect(1)
+        first = leader.snapshot(2).last.index
+        for _ in range(2):
+            leader.input("purge", first)
+        self.assertEqual([leader.core.term_at(first + offset) for offset in range(4)], [1, 2, 3, 4])
+
     def test_purge_is_passed_on_to_the_store(self) -> None:
         _, leader = with_lagging_follower()
         self.assertEqual(leader.disk.written.entries, [])

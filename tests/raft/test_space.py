@@ -208,7 +208,7 @@ class FullFollowerTests(TestCase):
                 cluster[1].change("add", AddLearner(member(4)))
                 cluster.advance(0.5)
                 self.assertEqual(cluster[1].core.progress()[4].state == "snapshot", gets_snapshot)
-                self.assertEqual(blank.commands, [] if gets_snapshot else cluster[1].commands)
+                self.assertEqual(blank.machine, [] if gets_snapshot else cluster[1].machine)
 
 
 class FullLeaderTests(TestCase):

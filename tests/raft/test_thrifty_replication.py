@@ -148,6 +148,15 @@ class DeferredAppendTests(TestCase):
         self.assertEqual(lag_of(3, leader, writes=100), 0)
         self.assertGreater(lag_of(3, leader, writes=200), 0, "its clients have stopped reading")
 
+    def test_spared_peer_that_lacks_no_entry_learns_the_commit_index_after_a_restart(self) -> None:
+        """It needs an append without entries to verify its log, so there is nothing to defer."""
+        cluster, leader = elected_cluster(3)
+        greatest_lags(leader, BEFORE_SPARING)
+        cluster[3].restart()
+        leader.input("heartbeat")
+        cluster.advance(0.5)
+        self.assertEqual(cluster[3].commands, leader.commands)
+
     def test_lazy_read_of_a_follower_does_not_end_the_deferral_of_its_entries(self) -> None:
         cluster, leader = with_node_3_spared()
         cluster[3].input("read", "r", lazy=True)

@@ -146,6 +146,18 @@ class HeartbeatTests(TestCase):
                     leader.input("heartbeat")
                 self.assertEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
 
+    def test_hung_heartbeat_does_not_hold_up_the_next_after_an_earlier_one_was_lost(self) -> None:
+        """The lost one must not count as in flight for the rest of the term."""
+        cluster, leader = elected_cluster(3)
+        leader.input("heartbeat")
+        cluster.drop(*cluster.sent(HeartbeatRequest, target=3))
+        cluster.time_out(HeartbeatRequest, 1, 3)
+        cluster.advance(0.5)
+
+        leader.input("heartbeat")
+        leader.input("heartbeat")
+        self.assertEqual(len(cluster.sent(HeartbeatRequest, target=3)), 2)
+
     def test_at_most_two_vote_requests_per_peer_are_in_flight(self) -> None:
         """A candidate must not pile up requests at a voter that hangs."""
         cluster = CoreCluster(3)
@@ -464,6 +476,22 @@ class DataLossTests(TestCase):
         cluster[3].restart()
         cluster.advance(0.5)
         self.assertEqual((len(cluster[1].alarms), cluster[3].commands), (1, numbers(5)))
+
+    def test_late_heartbeat_reply_does_not_make_the_leader_send_a_distrusted_voter_its_log_again(self) -> None:
+        cluster = self.wiped()
+        leader = cluster[1]
+        leader.input("heartbeat")
+        leader.input("heartbeat")
+        cluster.deliver(*cluster.sent(HeartbeatRequest, target=3))
+        cluster.sync()
+        _, late = cluster.sent(HeartbeatReply, source=3)
+        cluster.wire.remove(late)
+        cluster.advance(0.5)
+        self.assertEqual(cluster[3].commands, numbers(5))
+
+        cluster.wire.append(late)
+        cluster.deliver(late)
+        self.assertEqual([each for each in cluster.sent(AppendRequest) if each.message.entries], [])
 
     def test_distrusted_voter_that_is_elected_is_no_longer_distrusted(self) -> None:
         """Only heartbeats change that state otherwise, and a leader gets none."""

@@ -388,6 +388,15 @@ class ReplaceLostTests(ReplaceLostTestCase):
         self.assertFalse([line for line in lines if "waits to be added" in line])
         self.assertEqual((self.leader.learner_ids, self.leader.voter_ids), ({6 + GENERATION}, set(self.ids)))
 
+    def test_member_that_is_down_does_not_hold_up_the_replacement_of_another(self) -> None:
+        """The leader tries one replacement at a time, so it must not try to replace a member that is only down."""
+        self.cluster.result(self.leader.add_learner(6, self.cluster.make(6).peer_address))
+        self.cluster.crash(self.follower.node_id)
+        self.cluster.network.link(self.leader.peer_address, self.cluster.address(6)).delay = (0.01, 0.01)
+        joining = self.restart_empty(6).join([self.leader.peer_address])
+        self.cluster.result(joining, 10.0)
+        self.assertEqual(self.leader.learner_ids, {6 + GENERATION})
+
     def assert_not_replaced(self, victim: int, reason: str) -> None:
         """Check that the member stays, and that the leader logs the reason once, and returns it."""
         lines = log_lines(self)
