@@ -17,9 +17,9 @@ from tests.kits.sources import is_inside
 
 from ._public_names import is_provisional, public_names, statuses
 
-PAGES = ["README.md", "docs/tutorials/toolkit.rst", "docs/howto/state-machines.rst"]
+PAGES = ["README.md", "docs/index.rst", "docs/tutorials/toolkit.rst", "docs/howto/state-machines.rst"]
 BACKENDS = ["sqlite_log.py", "test_sqlite_log.py", "transport.py", "test_transport.py", "own_database.py"]
-MIGRATION = "stock_v3.py"
+MIGRATION = ["stock_v2.py", "stock_v3.py"]
 
 
 def blocks_of(page: str, language: str) -> list[str]:
@@ -83,12 +83,12 @@ def is_stable(full_name: str) -> bool:
 
 
 def has_provisional_type(function: Any, annotation: object) -> bool:
-    """Says whether an annotation of a function names a provisional class."""
+    """Says whether an annotation of a function names a provisional class or alias."""
     # A module may import a class only for the type checker.
     known = {name: value for names in public_names().values() for name, value in names.items()}
     known |= inspect.unwrap(function).__globals__
     values = [known.get(word) for word in re.findall(r"\w+", str(annotation))]
-    return any(isinstance(value, type) and is_provisional(value) for value in values)
+    return any(value is not None and is_provisional(value) for value in values)
 
 
 def functions_of(name: str, value: Any) -> Iterator[tuple[str, Any]]:
@@ -108,9 +108,13 @@ def unstable_parts_of(name: str, function: Any) -> Iterator[str]:
     signature = inspect.signature(function)
     if has_provisional_type(function, signature.return_annotation):
         yield f"the result of {name}"
-    for parameter in signature.parameters.values():
+
+    parameters = [each for each in signature.parameters.values() if each.name != "self"]
+    for position, parameter in enumerate(parameters, 1):
         if has_provisional_type(function, parameter.annotation):
             yield f"{name}({parameter.name}=)"
+            if parameter.kind != parameter.KEYWORD_ONLY:
+                yield f"argument {position} of {name}"
 
 
 @cache
@@ -129,7 +133,7 @@ def unstable_parts() -> set[str]:
 
 
 def parts_used_in(tree: ast.Module) -> Iterator[str]:
-    """Yields the attributes, the results of calls and the keyword arguments that a program uses."""
+    """Yields the attributes, the results of calls and the arguments that a program uses."""
     statements = [node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)]
     discarded = [each.value if isinstance(each, ast.Await) else each for each in statements]
     for node in ast.walk(tree):
@@ -138,8 +142,16 @@ def parts_used_in(tree: ast.Module) -> Iterator[str]:
         elif isinstance(node, ast.Call):
             name = ast.unparse(node.func).rpartition(".")[2]
             yield from (f"{name}({keyword.arg}=)" for keyword in node.keywords)
+            yield from (f"argument {position} of {name}" for position, _ in enumerate(node.args, 1))
             if node not in discarded:
                 yield f"the result of {name}"
+
+
+def private_attributes_in(tree: ast.Module) -> Iterator[str]:
+    """Yields the attributes with a leading underscore that a program uses of other objects than ``self``."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and re.match("_[^_]", node.attr) and ast.unparse(node.value) != "self":
+            yield f".{node.attr}"
 
 
 def unstable_uses(code: str) -> list[str]:
@@ -150,6 +162,7 @@ def unstable_uses(code: str) -> list[str]:
     tree = ast.parse(code)
     names = {name for name in full_names_in(tree) if not is_stable(name)}
     parts = unstable_parts().intersection(parts_used_in(tree))
+    parts.update(private_attributes_in(tree))
     return sorted(names | parts)
 
 
@@ -160,7 +173,7 @@ def test_first_programs_use_only_stable_names(page: str) -> None:
     assert unstable_uses(code) == []
 
 
-@pytest.mark.parametrize("name", [*BACKENDS, MIGRATION])
+@pytest.mark.parametrize("name", [*BACKENDS, *MIGRATION])
 def test_examples_of_backends_and_of_a_migration_use_only_stable_names(name: str) -> None:
     assert unstable_uses(PROGRAMS[name].read_text(encoding="utf-8")) == []
 
@@ -177,6 +190,9 @@ def test_examples_of_backends_and_of_a_migration_use_only_stable_names(name: str
         ("node.wait_until(query)", ".wait_until"),
         ("print(node.status())", "the result of status"),
         ("node.while_leader(work=sweep)", "while_leader(work=)"),
+        ("node.while_leader(sweep)", "argument 1 of while_leader"),
+        ("node.on_state_change(print)", "argument 1 of on_state_change"),
+        ("node._parts", "._parts"),
     ],
 )
 def test_provisional_or_private_use_is_found(code: str, use: str) -> None:
