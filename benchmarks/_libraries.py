@@ -13,10 +13,10 @@ from ._measure import OURS, Row, measure_in_rounds
 from ._programs import Programs
 from ._propose import measure_outstanding, missing_pysyncobj
 
-__all__ = ["IN_STOCK_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measure_libraries"]
+__all__ = ["IN_PLAIN_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measure_libraries"]
 
 LIBRARY_CALLERS: Final = (1, 64, 1000)
-IN_STOCK_SITE: Final = f"{OURS}, HttpNetwork in a stock Site"
+IN_PLAIN_SITE: Final = f"{OURS}, HttpNetwork in a plain Site"
 OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
 
 
@@ -33,7 +33,7 @@ class Setup(NamedTuple):
 
 
 SETUPS: Final = {
-    IN_STOCK_SITE: Setup("_from_parts", "http", syncs=True),
+    IN_PLAIN_SITE: Setup("_from_parts", "http", syncs=True),
     OVER_STREAMS: Setup("_from_parts", "stream", syncs=True),
     "PySyncObj, with its defaults": Setup("_pysyncobj", "defaults", syncs=False),
     "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),

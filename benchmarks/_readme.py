@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from tests import ROOT
 
-from ._libraries import IN_STOCK_SITE, LIBRARY_CALLERS, OVER_STREAMS, SETUPS
+from ._libraries import IN_PLAIN_SITE, LIBRARY_CALLERS, OVER_STREAMS, SETUPS
 from ._measure import Row
 
 __all__ = ["contest_cells", "find_row", "pages"]
@@ -33,7 +33,7 @@ def pages(results: Mapping[str, Any]) -> dict[Path, str]:
 
 def _with_gain_of_streams(path: Path, results: Mapping[str, Any]) -> str:
     streams = find_row(results, "libraries", OVER_STREAMS)
-    requests = find_row(results, "libraries", IN_STOCK_SITE)
+    requests = find_row(results, "libraries", IN_PLAIN_SITE)
     gain = streams["per_second_1"] / requests["per_second_1"]
 
     sentence = r"(For\sone\scaller,\sstreams\sare\s)\S+"

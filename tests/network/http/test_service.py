@@ -305,7 +305,7 @@ class RefusalTests(ServiceTestCase):
         self.assert_refused(400, "invalid_message")
 
     def test_oversized_body_gets_413_on_a_stock_site(self) -> None:
-        """A stock site has already read the body, so the resource applies each RPC's limit before decoding (A-10)."""
+        """A plain site has already read the body, so the resource applies each RPC's limit before decoding (A-10)."""
         self.body = b"x" * 4097
         self.assert_refused(413, "body_too_large")
         self.path = "append"

@@ -97,7 +97,7 @@ class LeaderProbeTests(SynchronousTestCase):
 
 
 class SilentLeaderTests(SynchronousTestCase):
-    """No closed connection is reported, as in a stock ``Site``."""
+    """No closed connection is reported, as in a plain ``Site``."""
 
     def start(self, **settings: Any) -> None:
         self.cluster = cluster = NodeCluster(self, **settings)

@@ -41,7 +41,7 @@ def raft_service_resource(
     certificate (:class:`~zlayer_consensus.tls.PeerTls`), or if it has the members' token. Any other gets 401, also from
     a loopback address. See :ref:`peer-token`.
 
-    In a stock ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
+    In a plain ``Site``, each call is a POST request, whose body twisted.web reads before the resource can refuse it.
     Create the site with ``parsePOSTFormSubmission=False``, or a client's form can block the node; see :ref:`forms`.
     :func:`~zlayer_consensus.network.raft_site` also accepts streams, and does not read bodies that are too large or
     come from a caller that the node refuses.
