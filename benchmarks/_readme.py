@@ -66,7 +66,7 @@ def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
         "A state machine on three processes, with the callers at the leader",
         "Syncs to disk",
         "Writes per second: 1 caller",
-        *(f"{count:,}" for count in LIBRARY_CALLERS[1:]),
+        *(f"{count:,} callers" for count in LIBRARY_CALLERS[1:]),
         "Seconds until a write after `kill -9`",
     ]
     return [headings, ["---"] * len(headings), *_lines_of_libraries(rows)]
