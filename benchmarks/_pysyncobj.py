@@ -69,16 +69,17 @@ def _sync(path: str) -> None:
         os.close(descriptor)
 
 
-def main(setup: str, journal: str, address: str, *others: str) -> None:
-    """Run the node until standard input ends."""
-    # Imported by name, because it has no type stubs.
-    library: Any = importlib.import_module("pysyncobj")
+def _transport_class(setup: str, journal: str) -> Any:
+    """Return PySyncObj's own transport, or one that also syncs the journal if the setup asks for that."""
     transports: Any = importlib.import_module("pysyncobj.transport")
+    if setup not in _SYNCED:
+        return transports.TCPTransport
 
     class SyncingTransport(transports.TCPTransport):  # type: ignore[misc]
-        """Syncs the journal before a message leaves, so that no member acknowledges entries that are not on its disk.
+        """Syncs the journal before it sends a message, if the number of entries has changed since the last one.
 
-        PySyncObj has no setting for that. All entries that were added since the last message share one sync.
+        PySyncObj has no setting for that. This shows what syncs would cost. It does not make PySyncObj durable,
+        because its term, its vote and its snapshots are still not synced.
         """
 
         def __init__(self, node: Any, *members: Any) -> None:
@@ -93,13 +94,20 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
                 self._synced_size = size
             return super().send(member, message)
 
+    return SyncingTransport
+
+
+def _start_node(setup: str, journal: str, address: str, others: list[str]) -> Any:
+    """Return a running node of PySyncObj."""
+    # Imported by name, because it has no type stubs.
+    library: Any = importlib.import_module("pysyncobj")
+
     class Total(library.SyncObj):  # type: ignore[misc]
         """Counts commands, as the application of the other cluster does."""
 
         def __init__(self) -> None:
             settings = library.SyncObjConf(journalFile=journal, **_SETUPS[setup])
-            transport = SyncingTransport if setup in _SYNCED else transports.TCPTransport
-            super().__init__(address, list(others), settings, transportClass=transport)
+            super().__init__(address, others, settings, transportClass=_transport_class(setup, journal))
             self.count = self.length = 0
 
         @library.replicated  # type: ignore[untyped-decorator]
@@ -115,7 +123,12 @@ def main(setup: str, journal: str, address: str, *others: str) -> None:
             self.length += len(command)
             return self.count
 
-    total = Total()
+    return Total()
+
+
+def main(setup: str, journal: str, address: str, *others: str) -> None:
+    """Run the node until standard input ends."""
+    total = _start_node(setup, journal, address, list(others))
     if setup in _PACKED:
         packer = _Packer(total.add_many)
         total.addOnTickCallback(packer.flush)
