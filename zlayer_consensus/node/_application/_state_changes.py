@@ -11,11 +11,12 @@ from ...errors import CallFailed, DomainError
 
 @dataclass(frozen=True, slots=True)
 class CommandApplied(Generic[Request, Response]):
-    """A command was applied.
+    """A command was applied. Each subscriber gets its own copy.
+
+    The command, the result and the error have the classes of the newest application, also while ``previous`` runs.
 
     :param index: the index of the command's entry in the log.
-    :param command: the object that ``apply`` received. While a ``previous`` application runs, the command, the result
-        and the error have its types.
+    :param command: what ``apply`` received.
     :param result: what it returned; None if there is an error.
     :param error: the error with which it was refused, or None.
     """
@@ -31,7 +32,7 @@ class TimerFired:
     """Timers were run.
 
     :param index: the index of the timer entry in the log.
-    :param result: the object that ``on_timer`` returned.
+    :param result: a copy of what ``on_timer`` returned.
     """
 
     index: int
@@ -43,6 +44,7 @@ class SnapshotRestored:
     """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
 
     It is also reported after a state machine's ``on_version`` and ``on_new_cluster``. See :ref:`new-cluster`.
+    It takes the place of a change that cannot be copied, and of the changes during which the member stood aside.
 
     :param index: the index of the last entry that the snapshot includes.
     """
