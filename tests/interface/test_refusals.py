@@ -200,6 +200,8 @@ def test_refusal_of_a_check_needs_no_declaration_but_cannot_have_two_texts(param
         assert (type(error), error.reason) == (CommandRefused, "ClosedToday")
         with pytest.raises(AssertionError, match=FAULTY["two texts"]):
             client.propose(Buy("two texts"))
+        with pytest.raises(AssertionError, match=FAULTY["two texts"]):
+            cluster.close()
 
 
 def test_refusal_of_a_page_has_its_fields_encoded_and_cannot_have_two_texts() -> None:
