@@ -12,6 +12,18 @@ TIMES: Final = (dt.datetime, dt.time, dt.timedelta)
 """The types whose subclasses and zones :func:`standard_time` removes."""
 
 
+def has_changing_offsets(value: Any) -> bool:
+    """Return whether a time has a zone whose offset from UTC depends on the date."""
+    zone = getattr(value, "tzinfo", None)
+    if zone is None:
+        return False
+    try:
+        # Only a zone with a fixed offset can give it without a date.
+        return bool(zone.utcoffset(None) != value.utcoffset())
+    except Exception:  # a zone of the application may raise anything for lack of a date
+        return True
+
+
 def standard_time(value: Any) -> Any:
     """Return the same time, with the same offset, as an instance of one of :data:`TIMES` and not of a subclass.
 

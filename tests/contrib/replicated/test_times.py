@@ -1,4 +1,4 @@
-"""Every aware time is accepted, and comes back as the same moment with the same offset."""
+"""A time comes back as the same moment with the same offset. Only a result or a lookup may have a changing zone."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import zlayer_consensus as zc
 from zlayer_consensus._encoding.typed import StateCodec
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-from zlayer_consensus.errors import ConversionError
+from zlayer_consensus.errors import CallFailed, ConversionError
 from zlayer_consensus.testing import Cluster
 
 
@@ -60,10 +60,15 @@ MOMENTS = [
     (REPEATED.replace(fold=1), "2026-10-25T02:30:00+01:00"),
     (datetime(2027, 1, 1, tzinfo=timezone(timedelta(hours=1), "CET"), fold=1), "2027-01-01T00:00:00+01:00"),
     (datetime(2027, 1, 1, tzinfo=OwnZone()), "2027-01-01T00:00:00-03:30"),
+    (datetime(2027, 1, 1, tzinfo=ZoneInfo("Etc/GMT-2")), "2027-01-01T00:00:00+02:00"),
     (OwnMoment(2027, 1, 1, tzinfo=UTC), "2027-01-01T00:00:00+00:00"),
 ]
 VALUES = [(value, datetime.fromisoformat(text)) for value, text in MOMENTS]
 each_moment = pytest.mark.parametrize(("value", "expected"), VALUES, ids=[text for _, text in MOMENTS])
+FIXED = [(value, expected) for value, expected in VALUES if value.tzinfo is not REPEATED.tzinfo]
+each_fixed = pytest.mark.parametrize(("value", "expected"), FIXED, ids=str)
+each_zoned = pytest.mark.parametrize("value", [REPEATED.replace(month=7), REPEATED, REPEATED.replace(fold=1)], ids=str)
+LOST = "would lose its zone, Europe/Berlin"
 
 
 @dataclass(frozen=True)
@@ -108,6 +113,19 @@ class Calendar(replicated.Replicated):
         del self.counts[Calendar.given]
         self.slots.remove(Slot(Calendar.given))
 
+    @replicated.command
+    def change(self, statement: str) -> None:
+        exec(statement, {"self": self, "at": Calendar.given, "Slot": Slot, "Calendar": Calendar, "UTC": UTC})
+
+    @replicated.command
+    def return_given(self) -> datetime:
+        at: datetime = Calendar.given
+        return at
+
+    @replicated.query
+    def count(self, at: datetime) -> int:
+        return self.counts.get(at, 0)
+
     @replicated.query
     def everything(self) -> tuple[Slot | None, dict[datetime, int], set[Slot], list[Nested]]:
         return self.last, self.counts, self.slots, self.nested
@@ -128,14 +146,14 @@ class Table(ReplicatedDatabase):
         return list(self.db.execute(sql, parameters).fetchone()), self.db.execute(sql, parameters).into(Slot).fetchone()
 
 
-@each_moment
+@each_fixed
 def test_argument_keeps_its_moment_and_offset(value: datetime, expected: datetime) -> None:
     with Cluster(Calendar, 1) as cluster:
         result = cluster.propose(Calendar.echo(value, Slot(value, OwnDuration(1)), {value: [value]}))
     assert repr(result) == repr((expected, Slot(expected, timedelta(1)), {expected: [expected]}))
 
 
-@each_moment
+@each_fixed
 def test_result_field_and_key_keep_moment_and_offset(
     value: datetime, expected: datetime, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -145,6 +163,62 @@ def test_result_field_and_key_keep_moment_and_offset(
         last, nested = Slot(expected, timedelta(days=-1, microseconds=1)), [{(expected, 1): {Slot(expected)}}]
         assert repr(cluster.query(Calendar.everything())) == repr((last, {expected: 4}, {Slot(expected)}, nested))
         cluster.propose(Calendar.remove())
+        assert cluster.query(Calendar.everything())[1:3] == ({}, set())
+
+
+@each_zoned
+def test_argument_with_changing_offsets_is_refused(value: datetime) -> None:
+    fixed = value.astimezone(UTC)
+    with Cluster(Calendar) as cluster:
+        for caller in (*map(cluster.at, (1, 2, 3)), cluster.client()):
+            for arguments in ((value, Slot(fixed), 0), (fixed, Slot(value), 0), (fixed, Slot(fixed), {value: 1})):
+                with pytest.raises(ConversionError, match=LOST):
+                    caller.propose(Calendar.echo(*arguments))
+            with pytest.raises(ConversionError, match=LOST):
+                caller.query(Calendar.count(value))
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "self.last = Slot(at)",
+        "self.counts[at] = 1",
+        "self.counts.setdefault(at, 1)",
+        "self.counts.update({at: 1})",
+        "self.counts = {at: 1}",
+        "self.slots.add(Slot(at))",
+        "self.slots |= {Slot(at)}",
+        "self.slots = {Slot(at)}",
+        "self.nested.append({(at, 1): set()})",
+        "self.nested.append({(at.astimezone(UTC), 1): {Slot(at)}})",
+        "self.timers.set(Calendar.echo(at, Slot(at.astimezone(UTC)), 0), after=1)",
+    ],
+)
+def test_changing_offsets_are_refused_when_they_are_stored(statement: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Calendar, "given", REPEATED.replace(month=7))
+    with Cluster(Calendar, 1) as cluster:
+        with pytest.raises((ConversionError, CallFailed), match=LOST):
+            cluster.propose(Calendar.change(statement))
+        assert cluster.query(Calendar.everything()) == (None, {}, set(), [])
+
+
+@each_zoned
+def test_result_lookup_and_instant_of_a_timer_may_have_changing_offsets(
+    value: datetime, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fixed = datetime.fromisoformat(value.isoformat())
+    with Cluster(Calendar, 1) as cluster:
+        monkeypatch.setattr(Calendar, "given", fixed)
+        cluster.propose(Calendar.store())
+
+        monkeypatch.setattr(Calendar, "given", value)
+        assert repr(cluster.propose(Calendar.return_given())) == repr(fixed)
+        cluster.propose(Calendar.change("assert Slot(at) in self.slots; self.slots.add(Slot(at))"))
+        cluster.propose(Calendar.change("self.counts[at] += 1"))
+        assert cluster.query(Calendar.count(fixed)) == 3
+        cluster.propose(Calendar.change("self.timers.set(Calendar.return_given(), at=at)"))
+        cluster.propose(Calendar.remove())
+        cluster.propose(Calendar.change("self.counts[at] = 1; del self.counts[at]"))
         assert cluster.query(Calendar.everything())[1:3] == ({}, set())
 
 
@@ -169,9 +243,9 @@ def test_copy_of_a_response_is_what_another_member_would_decode(kind: Any) -> No
 
 
 @pytest.mark.parametrize("kind", [Any, dict[datetime, int]])
-def test_keys_that_would_become_equal_are_refused_before_they_are_in_the_log(kind: Any) -> None:
+def test_result_whose_keys_would_become_equal_is_refused(kind: Any) -> None:
     with pytest.raises(ConversionError, match="twice"):
-        zc.declare_raft_types(request=kind).encode_request({REPEATED: 1, REPEATED.astimezone(UTC): 2})
+        zc.declare_raft_types(response=kind).response_codec(None).encode({REPEATED: 1, REPEATED.astimezone(UTC): 2})
 
 
 @pytest.mark.parametrize("value", [time(1, tzinfo=REPEATED.tzinfo), datetime(2026, 1, 1, fold=1), Finer(1)], ids=repr)

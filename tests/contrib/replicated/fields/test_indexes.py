@@ -74,13 +74,18 @@ _ASCENDING: dict[Any, list[Any]] = {
 }
 
 
+def _as_stored(value: Any) -> Any:
+    """A lookup may have a zone with changing offsets, but an item may not."""
+    return datetime.fromisoformat(value.isoformat()) if isinstance(value, datetime) else value
+
+
 @pytest.mark.parametrize("kind", _ASCENDING, ids=str)
 def test_values_are_in_the_order_of_python_before_and_after_they_are_stored(kind: Any) -> None:
     with decimal.localcontext(decimal.Context(prec=2, traps=[decimal.FloatOperation, decimal.Inexact])):
-        member = Member(_with_value(kind, VALUES=tuple(_ASCENDING[kind])))
+        member = Member(_with_value(kind, VALUES=tuple(_ASCENDING[kind]), STORED=staticmethod(_as_stored)))
     keys = [-n for n in range(len(_ASCENDING[kind]))]
     lookups = "r = list(self.find())\nfor value in self.VALUES: r += self.find(value)"
-    fill = "for n, value in enumerate(self.VALUES): self.items[-n] = self.ITEM(value)"
+    fill = "for n, value in enumerate(self.VALUES): self.items[-n] = self.ITEM(self.STORED(value))"
     assert member.run(f"{fill}\n{lookups}") == member.ask(lookups) == repr(keys * 2)
 
 

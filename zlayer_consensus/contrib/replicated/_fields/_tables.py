@@ -98,6 +98,8 @@ class _Table(Collection):
         """The items of stored keys that were read or assigned."""
         self._assigned: set[Any] = set()
         self._new: dict[Any, Any] = {}
+        self._as_given: dict[Any, Any] = {}
+        """The new keys whose times were changed to those that are stored, each with the key of the application."""
         self._resizes = 0
         self._skipped = 0
         self._remaining: dict[Any, None] | None = None
@@ -132,8 +134,10 @@ class _Table(Collection):
         if self._resizes != resizes:
             raise RuntimeError(self._RESIZED)
 
-    def _add(self, key: Any, item: Any) -> None:
-        key = self._standard(key)
+    def _add(self, given: Any, item: Any) -> None:
+        key = self._standard(given)
+        if key is not given and key not in self._new:
+            self._as_given[key] = given
         self._resizes += key not in self._new
         self._new[key] = item
 
@@ -141,6 +145,7 @@ class _Table(Collection):
         """Remove a key that is there."""
         key = self._standard(key)
         self._resizes += 1
+        self._as_given.pop(key, None)
         if self._new.pop(key, _ABSENT) is _ABSENT:
             self._gone[key] = None
             self._used.pop(key, None)
@@ -184,7 +189,8 @@ class _Table(Collection):
                 if data != stored:
                     yield self._stored_key(key), data
         for key, item in self._new.items():
-            yield codec.encode_key(key), b"" if codec.kind is set else codec.encode(item, key)
+            stored_key = codec.encode_key(self._as_given.get(key, key))
+            yield stored_key, b"" if codec.kind is set else codec.encode(item, key)
 
 
 class _View:
@@ -280,14 +286,14 @@ class DictField(_Table, MutableMapping[Any, Any]):
     def _missing(self, key: Any) -> Any:
         raise KeyError(key)
 
-    def __setitem__(self, key: Any, item: Any) -> None:
-        key = self._standard(key)
+    def __setitem__(self, given: Any, item: Any) -> None:
+        key = self._standard(given)
         self._reader.uses.assignments += 1
         if key in self._base and key not in self._gone:
             self._used[key] = item
             self._assigned.add(key)
         else:
-            self._add(key, item)
+            self._add(given, item)
 
     def __delitem__(self, key: Any) -> None:
         if key in self:
