@@ -42,7 +42,7 @@ from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
 NOW_MS = 1_800_000_000_000
-FIRST = LogId(5, 71)
+FIRST = LogId(NOW_MS // 1000, 71)
 """The entry with which the restored cluster starts."""
 
 
@@ -146,7 +146,7 @@ class RestoreTests(SynchronousTestCase):
             start, log, machine = self.start(self.disk.crash("none"), each.node_id)
             self.assertEqual((FIRST, POINT.last, 70), (start.last, start.purged, start.last_applied))
             self.assertEqual(
-                (HardState(5, 0, 71), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
+                (HardState(FIRST.term, 0, 71), 9000), (start.hard_state, start.snapshot and start.snapshot.elapsed_ms)
             )
             self.assertEqual([(NOW_MS, 9000)], [(entry.time_ms, entry.elapsed_ms) for entry in start.tail])
             identity = log.identity

@@ -33,6 +33,7 @@ from zlayer_consensus.storage._offline.restore import NewMember, RestorePlan, re
 from zlayer_consensus.testing import SimulatedFileSystem
 
 NOW_MS = 1_800_000_000_000
+NOW = NOW_MS // 1000
 
 
 def plan_for(*directories: Directory) -> RestorePlan:
@@ -120,12 +121,12 @@ class RestoredLogTests(SynchronousTestCase):
             return start.hard_state, content(log, start)
 
     def test_restored_log_keeps_the_entries_and_ends_with_a_new_cluster_marker(self) -> None:
-        """The marker has a higher term than any entry in any backup, and it continues the cluster time."""
+        """The marker's term is the time in seconds, and it continues the cluster time."""
         other = Directory(2, (1, 10))
         other.write(LogWrite(entries=(Entry.make(11, 3, EntryKind.NOOP, elapsed_ms=1 << 40),)))
         state, (_, *kept, marker) = self.restored(Directory(1, (1, 20), commit=15), other)
-        self.assertEqual((kept, state), (list(entries(2, 20)), HardState(4, 0, 21)))
-        self.assertEqual((marker.id, marker.time_ms, marker.elapsed_ms), (LogId(4, 21), NOW_MS, 20))
+        self.assertEqual((kept, state), (list(entries(2, 20)), HardState(NOW, 0, 21)))
+        self.assertEqual((marker.id, marker.time_ms, marker.elapsed_ms), (LogId(NOW, 21), NOW_MS, 20))
         self.assertTrue(marker.payload.startswith(NEW_CLUSTER))
 
     def test_restore_keeps_all_entries_of_a_log_of_several_megabytes(self) -> None:
@@ -150,11 +151,21 @@ class RestoredLogTests(SynchronousTestCase):
         for each in found:
             self.assertEqual(each, Membership.initial([found[0].members[7]], each.levels, each.schema))
 
-    def test_restore_resets_the_term_to_one_above_the_last_entry(self) -> None:
+    def test_restore_resets_a_term_that_is_used_up(self) -> None:
         directory = Directory(1, (3, 5))
         directory.write(LogWrite(hard_state=HardState(MAX_TERM, 0, 5)))
         self.assertTrue(plan_for(directory).terms_used_up)
-        self.assertEqual(self.restored(directory)[0], HardState(4, 0, 6))
+        self.assertEqual(self.restored(directory)[0], HardState(NOW, 0, 6))
+
+    def test_new_term_is_above_that_of_every_backup_if_the_clock_is_below_it(self) -> None:
+        other = Directory(2, (1, 10), (NOW + 70, 11), commit=10)
+        state, _ = self.restored(Directory(1, (1, 10), (NOW + 50, 15), commit=15), other)
+        self.assertEqual(state.term, NOW + 71)
+
+    def test_new_term_is_the_time_of_the_backup_if_the_clock_is_before_that(self) -> None:
+        directory = Directory(1, (1, 5))
+        directory.write(LogWrite(entries=(Entry.make(6, 1, EntryKind.NOOP, time_ms=NOW_MS + 3_600_000),)))
+        self.assertEqual(self.restored(directory)[0].term, NOW + 3600)
 
     def test_restore_fails_and_leaves_nothing_if_the_backup_changes_after_verification(self) -> None:
         file = BytesIO(back_up_directory(Directory(1, (1, 5)).disk, DIRECTORY))
@@ -276,6 +287,23 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.result(self.cluster.leader().propose(["set", "a", 1], session=session, sequence=1))
         self.assertEqual(self.state(node), {"a": 1, "versions": [1]})
 
+    def test_restored_cluster_keeps_the_indexes_and_reissues_no_term_from_after_the_backup(self) -> None:
+        node = self.cluster.bootstrap(1)
+        self.put("before")
+        index = self.cluster.result(node.snapshot()).index
+        self.cluster.power_failure(1)
+        backup = back_up_directory(self.cluster.disks[1])
+        for _ in range(4):
+            self.cluster.make(1)
+            last_term = self.cluster.leader().metrics().term
+            self.cluster.power_failure(1)
+
+        restore(self.cluster, backup, 1, time_ms=NOW_MS)
+        self.assertEqual(self.keys(1), {"before"})
+        status = self.cluster.leader().metrics()
+        self.assertGreater(status.term, last_term)
+        self.assertLess(status.last.index, index + 10)
+
     def test_restored_cluster_elects_leaders_after_the_terms_were_exhausted(self) -> None:
         self.cluster.bootstrap(1)
         self.put("low term")
@@ -292,4 +320,4 @@ class NewClusterTests(SynchronousTestCase):
         self.cluster.power_failure(1)
         restore(self.cluster, back_up_directory(self.cluster.disks[1]), 1, 2, time_ms=NOW_MS)
         self.assertEqual(self.keys(1, 2), {"low term", "in the snapshot", "in the log"})
-        self.assertLess(self.cluster.leader().metrics().term, 10)
+        self.assertLess(self.cluster.leader().metrics().term, NOW + 10)
