@@ -99,6 +99,7 @@ class Client:
         self._avoid = frozenset(avoid)
         self._timeout = timeout
         self._session = 0
+        self._cluster_id = ""
         self.sequence = 0
         self.retries = 0
         self.refusal = ""
@@ -108,10 +109,15 @@ class Client:
         """Open the session."""
         response = await self.request_with_retries(Request("POST", "/v1/sessions", b"{}", JSON))
         self._session = response.value["session"]
+        self._cluster_id = response.value["cluster_id"]
 
     def headers(self) -> dict[str, str]:
         """Return the session headers for the current write."""
-        return {"X-ZLayer-Session": str(self._session), "X-ZLayer-Sequence": str(self.sequence)}
+        return {
+            "X-ZLayer-Cluster": self._cluster_id,
+            "X-ZLayer-Session": str(self._session),
+            "X-ZLayer-Sequence": str(self.sequence),
+        }
 
     async def write(self, request: Request) -> Response:
         """Execute a write exactly once, retrying at any node as often as necessary."""

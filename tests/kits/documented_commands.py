@@ -29,8 +29,10 @@ STOP = '[ -z "$(jobs -p)" ] || { kill $(jobs -p); wait || true; }\n'
 CURL = 'curl() { command curl --silent --show-error --fail "$@"; }'
 """Makes an error response a failure of the command."""
 _PLAIN = r"""
-curl() {  # replaces the page's session 17 with the real id
-    command curl --silent --show-error "${@/Session: 17/Session: $(tr -dc 0-9 <session)}" | tee response
+curl() {  # replaces the page's ids of a session and of its cluster with the real ones
+    set -- "${@/Session: 17/Session: $(cut -d, -f1 session | tr -dc 0-9)}"
+    set -- "${@/Cluster: 6a1f0c7e53d84b0e9b1d2f60c4a89e11/Cluster: $(cut -d'"' -f6 session)}"
+    command curl --silent --show-error "$@" | tee response
     ! grep -q '^{"session"' response || cp response session
 }
 touch session

@@ -14,6 +14,7 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.kits.applications import keys
 from tests.kits.network.machines import INIT, MISSING, Machines
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.web.sessions import session_headers
 
 JSON = {"Content-Type": "application/json"}
 
@@ -60,7 +61,7 @@ class SuspendedLeaderTests(ProcessesTestCase):
         leader = await cluster.leader(WAIT_TIMEOUT)
         follower = leader % 3 + 1
         _, _, body = await cluster.request(follower, "POST", "/v1/sessions", body=b"{}", headers=JSON)
-        session = {"X-ZLayer-Session": str(json.loads(body)["session"]), "X-ZLayer-Sequence": "1"}
+        session = session_headers(json.loads(body))
 
         cluster.kill(leader, signal.SIGSTOP)
         requests = [

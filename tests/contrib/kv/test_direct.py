@@ -45,6 +45,7 @@ class CommonRequestTests(CommonRequestTestCase):
         for listener in (self.direct, self.standard):
             self.assertEqual(self.successResultOf(listener.node.register_session()), 1)
         session = b"X-ZLayer-Session: 1"
+        cluster = b"X-ZLayer-Cluster: " + self.direct.node.cluster_id.hex().encode()
         for headers, status in (
             ([session, b"X-ZLayer-Sequence: 1"], b"200"),
             ([session, b"X-ZLayer-Sequence: 1"], b"200"),
@@ -52,11 +53,10 @@ class CommonRequestTests(CommonRequestTestCase):
             ([session, b"X-ZLayer-Sequence: x"], b"400"),
             ([session], b"400"),
         ):
-            response = self.exchange(request(b"PUT /v1/kv/key", HOST, *headers, body=b"x"))
+            response = self.exchange(request(b"PUT /v1/kv/key", HOST, cluster, *headers, body=b"x"))
             self.assertIn(b" %b " % status, response[:14])
-        self.assertIn(
-            b" 409 ", self.exchange(request(b"DELETE /v1/kv/key", HOST, session, b"X-ZLayer-Sequence: 1"))[:14]
-        )
+        delete = request(b"DELETE /v1/kv/key", HOST, cluster, session, b"X-ZLayer-Sequence: 1")
+        self.assertIn(b" 409 ", self.exchange(delete)[:14])
 
     def test_node_errors_are_reported_with_their_codes(self) -> None:
         for error in (

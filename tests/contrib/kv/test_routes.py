@@ -17,6 +17,7 @@ from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines
 from tests.kits.web.api import JSON, ApiTestCase, ClusterApiTestCase, Response
 from tests.kits.web.fake_node import MAX_PROPOSAL, FakeNode
 from tests.kits.web.hosts import client_resource
+from tests.kits.web.sessions import session_headers
 from zlayer_consensus._access.rights import Principal, Right
 from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.contrib.kv import APPLICATION, KeyValueMachine
@@ -310,10 +311,10 @@ class ForwardingTests(StoreApiTestCase):
 class SessionTests(StoreApiTestCase):
     def setUp(self) -> None:
         super().setUp()
-        self.session = str(self.request("POST", "/v1/sessions").json["session"])
+        self.session = self.request("POST", "/v1/sessions").json
 
     def put_in_session(self, sequence: str, value: bytes, session: str | None = None) -> Response:
-        headers = {"X-ZLayer-Session": session or self.session, "X-ZLayer-Sequence": sequence}
+        headers = session_headers(self.session | {"session": session or self.session["session"]}, sequence)
         return self.request("PUT", "/v1/kv/key", value, headers)
 
     def test_retried_write_returns_the_first_result_and_is_applied_once(self) -> None:
@@ -330,7 +331,7 @@ class SessionTests(StoreApiTestCase):
         self.assertEqual(self.request("GET", "/v1/kv/key").body, b"x")
 
     def test_invalid_session_headers_are_refused(self) -> None:
-        for headers in (
+        for given in (
             {"X-ZLayer-Session": "1"},
             {"X-ZLayer-Sequence": "1"},
             {"X-ZLayer-Session": "0", "X-ZLayer-Sequence": "1"},
@@ -338,14 +339,23 @@ class SessionTests(StoreApiTestCase):
             {"X-ZLayer-Session": "one", "X-ZLayer-Sequence": "1"},
             {"X-ZLayer-Session": "1", "X-ZLayer-Sequence": "9" * 30},
         ):
+            headers = given | {"X-ZLayer-Cluster": self.session["cluster_id"]}
             self.assert_error(self.request("PUT", "/v1/kv/key", b"x", headers), 400, "invalid_header")
             self.assert_error(self.request("POST", "/v3/kv/txn", b"{}", {**JSON, **headers}), 400, "invalid_header")
+
+    def test_write_with_a_session_is_refused_unless_it_names_its_cluster(self) -> None:
+        headers = session_headers(self.session)
+        del headers["X-ZLayer-Cluster"]
+        self.assert_error(self.request("PUT", "/v1/kv/key", b"x", headers), 400, "invalid_header")
+        self.assert_error(self.request("DELETE", "/v1/kv/key", b"", headers), 400, "invalid_header")
+        self.assertEqual(self.request("POST", "/v3/kv/txn", b"{}", {**JSON, **headers}).status, 400)
+        self.assertEqual(self.request("GET", "/v1/kv/key").status, 404)
 
     def test_repeated_session_header_is_refused(self) -> None:
         """An exactly-once write must not guess which value was meant."""
         for name in ("X-ZLayer-Session", "X-ZLayer-Sequence"):
-            headers: Any = {"X-ZLayer-Session": self.session, "X-ZLayer-Sequence": "1"}
-            headers[name] = [self.session, "1"]
+            headers: Any = session_headers(self.session)
+            headers[name] = [headers[name], "1"]
             pending = self.http.request("PUT", "http://127.0.0.1/v1/kv/key", data=b"x", headers=headers)
             self.http.flush()
             raw = self.successResultOf(pending)
@@ -428,8 +438,7 @@ class ClusterTests(ClusterApiTestCase):
 
     def test_session_write_is_applied_once_across_nodes(self) -> None:
         """A client may retry a write in a session on any node, any number of times (H-82)."""
-        session = str(self.request(self.follower, "POST", "/v1/sessions").json["session"])
-        headers = {"X-ZLayer-Session": session, "X-ZLayer-Sequence": "1"}
+        headers = session_headers(self.request(self.follower, "POST", "/v1/sessions").json)
         bodies = {
             self.request(node_id, "PUT", "/v1/kv/key", b"x", headers).body
             for node_id in (self.follower, self.leader, self.follower)
@@ -482,9 +491,9 @@ class ClusterTests(ClusterApiTestCase):
     def test_retry_of_the_write_that_filled_the_store_succeeds(self) -> None:
         """The retried write has already been applied, so only a new sequence number is refused for the quota."""
         self.set_quotas(dict.fromkeys(self.cluster.nodes, 1))
-        session = str(self.request(self.follower, "POST", "/v1/sessions").json["session"])
+        session = self.request(self.follower, "POST", "/v1/sessions").json
         for node_id, sequence, status in ((self.leader, 1, 200), (self.follower, 1, 200), (self.leader, 2, 507)):
-            headers = {"X-ZLayer-Session": session, "X-ZLayer-Sequence": str(sequence)}
+            headers = session_headers(session, sequence)
             self.assertEqual(self.request(node_id, "PUT", "/v1/kv/key", b"x", headers).status, status)
 
     def with_clients(self, *names: str) -> list[dict[str, str]]:
@@ -501,10 +510,11 @@ class ClusterTests(ClusterApiTestCase):
     def test_session_cannot_be_used_by_another_client(self) -> None:
         """A high sequence number from another client would move the window past all of the owner's writes."""
         owner, other = self.with_clients("owner", "other")
-        session = self.request(self.follower, "POST", "/v1/sessions", b"{}", owner).json["session"]
+        opened = self.request(self.follower, "POST", "/v1/sessions", b"{}", owner).json
+        session = opened["session"]
         txn = json.dumps({"success": [{"request_delete_range": {"key": b64(b"key")}}]}).encode()
         for node_id, guess in itertools.product((self.follower, self.leader), (session, session + 1)):
-            stolen = {**other, "X-ZLayer-Session": str(guess), "X-ZLayer-Sequence": "1000000"}
+            stolen = other | session_headers(opened | {"session": guess}, 1_000_000)
             for method, path, body in (
                 ("PUT", "/v1/kv/key", b"x"),
                 ("DELETE", "/v1/kv/key", b""),
@@ -513,7 +523,7 @@ class ClusterTests(ClusterApiTestCase):
             ):
                 self.assertEqual(self.request(node_id, method, path, body, stolen).json["code"], "session_expired")
         self.assertEqual(self.cluster.nodes[self.leader].metrics().last.index, session)
-        own = {**owner, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        own = owner | session_headers(opened)
         for node_id in (self.follower, self.leader):
             self.assertEqual(self.request(node_id, "PUT", "/v1/kv/key", b"x", own).json["version"], 1)
 
@@ -521,9 +531,9 @@ class ClusterTests(ClusterApiTestCase):
         [owner] = self.with_clients("owner")
         link = self.cluster.address(self.leader), self.cluster.address(self.follower)
         self.cluster.network.clog(*link)
-        session = self.request(self.leader, "POST", "/v1/sessions", b"{}", owner).json["session"]
+        session = self.request(self.leader, "POST", "/v1/sessions", b"{}", owner).json
         self.cluster.clock.callLater(0.2, self.cluster.network.unclog, *link)
-        own = {**owner, "X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        own = owner | session_headers(session)
         self.assertEqual(self.request(self.follower, "PUT", "/v1/kv/key", b"x", own).status, 200)
 
 

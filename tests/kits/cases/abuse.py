@@ -18,6 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
+from tests.kits.web.sessions import session_headers
 from zlayer_consensus.network import (
     Envelope,
     RpcRequest,
@@ -351,11 +352,11 @@ class AbuseCases(SynchronousTestCase):
     def test_unknown_session_and_reused_sequence_number_are_refused(self) -> None:
         """A sequence number may be repeated only with the same command, as in a retry (A-31)."""
 
-        def write(session: int, value: bytes) -> Response:
-            return self.put("key", value, **{"X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"})
+        def write(session: dict[str, Any], value: bytes) -> Response:
+            return self.put("key", value, **session_headers(session))
 
-        self.assertEqual(write(999_999, b"value").code, "session_expired")
-        session = json.loads(self.post("/v1/sessions", {}).body)["session"]
+        session = json.loads(self.post("/v1/sessions", {}).body)
+        self.assertEqual(write(session | {"session": 999_999}, b"value").code, "session_expired")
         self.assertEqual([write(session, b"value").status for _ in range(2)], [200, 200])
         self.assertEqual(write(session, b"another").code, "session_sequence_reused")
         self.writes = 4  # the unknown session is refused before the log

@@ -16,6 +16,7 @@ from twisted.internet.testing import MemoryReactor
 
 from tests.contrib.kits.kv.etcd_wire import NATIVE, EtcdCase, b64
 from tests.kits.simulated_nodes.node_cluster import log_lines
+from tests.kits.web.sessions import session_headers
 from tests.kits.web.wire import Wire
 from zlayer_consensus import errors
 from zlayer_consensus._access.admission import ABORTS_PER_TURN, RequestKind
@@ -119,8 +120,8 @@ class KeyTests(EtcdCase):
             self.assertEqual([kv["key"] for kv in found], [b64(key) for key in keys], fields)
 
     def test_write_in_a_session_is_applied_once(self) -> None:
-        session = self.call("/v1/sessions", {}, {"Content-Type": "application/json"})["session"]
-        headers = NATIVE | {"X-ZLayer-Session": str(session), "X-ZLayer-Sequence": "1"}
+        session = self.call("/v1/sessions", {}, {"Content-Type": "application/json"})
+        headers = NATIVE | session_headers(session)
         for node in self.cluster.nodes.values():
             response = self.call("kv/put?timeout=3", {"key": "YQ=="}, headers, node)
             self.assertEqual(response["header"]["revision"], "2")
