@@ -52,7 +52,7 @@ class ClassReplica(ProcessorReplica):
         """Observe the node that runs the machine."""
         self._node = node
         self._internals = NodeInternals(node)
-        node.on_state_change(self._state_changed)
+        self._internals.on_change(self._state_changed)
         self._ledger.starts(self._name, lambda: node.node_id, self.machine.definition.migrations)
 
     def next_timer(self) -> int | None:
