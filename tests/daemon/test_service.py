@@ -127,6 +127,16 @@ class OptionsTests(SynchronousTestCase):
         ):
             self.assertIn(problem, self.assert_refused("--config", self.write(application=application), "--check"))
 
+    def test_check_refuses_an_application_that_calls_sys_exit(self) -> None:
+        module = self.write_module("import sys\nsys.exit()\n")
+        line = self.assert_refused("--config", self.write(application=f"{module}:app"), "--check")
+        self.assertIn("cannot be imported (SystemExit", line)
+
+    def test_check_refuses_a_factory_of_the_machine_that_calls_sys_exit(self) -> None:
+        module = self.write_module("import sys\napp = zc.Application(lambda: sys.exit())\n")
+        line = self.assert_refused("--config", self.write(application=f"{module}:app"), "--check")
+        self.assertIn("cannot create its state machine (SystemExit", line)
+
     def test_missing_module_is_reported_with_the_search_path(self) -> None:
         self.patch(sys, "path", [*sys.path, "/srv/elsewhere"])
         line = self.assert_refused("--config", self.write(application="no_such_module:app"), "--check")

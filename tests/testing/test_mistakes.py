@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import cProfile
 import functools
@@ -19,13 +20,15 @@ import sys
 import time
 import uuid
 import warnings
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import Enum
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 from unittest.mock import Mock
 from zoneinfo import ZoneInfo
 
@@ -129,6 +132,22 @@ class TestRefusals:
             with pytest.raises(AssertionError, match=r"state\.last from 0 to 1"):
                 cluster.propose(Buy("ann", ["pear"]))
 
+    def test_refusal_is_checked_after_many_commands_and_other_refusals_of_its_class(self) -> None:
+        def take(shop: Shop, command: Buy) -> None:
+            if not command.customer:
+                raise zc.DomainError("anonymous")
+            take_number_first(shop, command)
+
+        with (
+            pytest.raises(AssertionError, match=r"state\.last from 25 to 26"),
+            Cluster(shop_with(take=take)) as cluster,
+        ):
+            for _ in range(25):
+                cluster.propose(Buy("ann", []))
+            for command in [*[Buy("", [])] * 25, Buy("ann", ["pear"])]:
+                with suppress(zc.DomainError):
+                    cluster.propose(command)
+
     @pytest.mark.slow
     def test_field_is_named_in_a_state_that_is_captured_in_several_steps(self) -> None:
         def apply(state: dict[str, int], key: str) -> None:
@@ -178,13 +197,15 @@ class TestReaders:
                 cluster.crash(node_id)
         self.check_blames_no_command(str(raised.value), "state.orders[1].items[0] from 'apple' to 'pear'")
 
-    def test_subscriber_that_empties_a_result_fails_although_all_members_agree(self) -> None:
+    def test_subscriber_may_empty_its_copy_of_a_result(self) -> None:
         def pack(change: Any) -> None:
             if isinstance(change, zc.CommandApplied) and isinstance(change.command, Ship):
                 cast("list[str]", change.result).clear()
 
-        text = failure_of(shop_with(main=lambda node: node.on_state_change(pack)))
-        self.check_blames_no_command(text, "state.orders[1].items[0] from 'apple' to missing")
+        with Cluster(shop_with(main=lambda node: node.on_state_change(pack))) as cluster:
+            cluster.propose(Restock("apple", 1))
+            cluster.propose(Buy("ann", ["apple"]))
+            assert [cluster.propose(Ship(1)) for _ in range(2)] == [["apple"], ["apple"]]
 
     def test_check_command_that_counts_fails_at_the_first_command(self) -> None:
         def check(shop: Shop, _command: object, _quota: int) -> None:
@@ -243,6 +264,58 @@ class TestSnapshots:
         text = failure_of(shop_with(note=lambda shop, order: shop.unshipped.update({shop.last: order})))
         assert "after the command Buy(customer='ann'" in text
         assert "state.unshipped[1] is the same object as state.orders[1]" in text
+
+    def test_comparison_of_a_stored_constant_by_identity_fails(self) -> None:
+        nobody = ("nobody",)
+
+        def apply(desks: dict[str, object], desk: str) -> bool:
+            return desks.setdefault(desk, nobody) is nobody
+
+        cluster = Cluster(function_application({}, apply))
+        with pytest.raises(AssertionError, match="compare with ==, not with is"), cluster:
+            cluster.propose("window")
+            cluster.propose("window")
+
+
+def _divide(_shop: Shop, _order: Order) -> float:
+    return 1 / 0
+
+
+class TestSwallowedFindings:
+    """The code under test is a view that answers every exception with an error page."""
+
+    @pytest.mark.parametrize("kind", ["blocking", "aio"])
+    @pytest.mark.parametrize(
+        ("options", "items", "expected"),
+        [({"take": take_number_first}, ["pear"], AssertionError), ({"note": _divide}, [], ZeroDivisionError)],
+    )
+    def test_close_raises_it_again_once(self, kind: str, options: Any, items: list[str], expected: Any) -> None:
+        async def view() -> None:
+            await cluster.aio_client().propose(Buy("ann", items))
+
+        cluster = Cluster(shop_with(**options))
+        with pytest.raises(expected):
+            if kind == "aio":
+                asyncio.run(view())
+            else:
+                cluster.client().propose(Buy("ann", items))
+        with pytest.raises(expected):
+            cluster.close()
+        cluster.close()
+
+    def test_it_does_not_hide_the_exception_of_the_test(self) -> None:
+        with pytest.raises(KeyError), Cluster(shop_with(take=take_number_first)) as cluster:
+            with suppress(Exception):
+                cluster.client().propose(Buy("ann", ["pear"]))
+            raise KeyError
+
+    def test_ordinary_errors_of_a_client_are_no_findings(self) -> None:
+        with Cluster(shop_with()) as cluster:
+            with pytest.raises(zc.DomainError):
+                cluster.client().propose(Buy("ann", ["pear"]))
+            cluster.partition([1], [2], [3])
+            with pytest.raises(zc.ConsensusError):
+                cluster.client().query(Note(1), timeout=1)
 
 
 _OUTSIDE_CALLS: dict[str, tuple[str, Callable[[], object]]] = {
@@ -360,6 +433,52 @@ class TestOutsideCalls:
         assert sys.getprofile() is None
 
 
+_SEEN: list[str] = []
+_NAMES: set[object] = set()
+_LATEST: deque[object] = deque([None], maxlen=1)
+_COUNTS = {"orders": 1000}
+
+
+class _Register:
+    names: ClassVar[list[str]] = []
+
+    def add(self) -> None:
+        self.names.append("ann")
+
+
+def _count_twice() -> None:
+    _COUNTS["orders"] += 1  # the second number may get the address of the one that the first has replaced
+    _COUNTS["orders"] += 1
+
+
+def _note_and_refuse(_shop: Shop, _command: Buy) -> None:
+    _SEEN.append("ann")
+    raise zc.DomainError("closed")
+
+
+class TestContainers:
+    @pytest.mark.parametrize(
+        ("name", "function"),
+        [
+            ("_SEEN", lambda: _SEEN.append("ann")),
+            ("_NAMES", lambda: _NAMES.add(object())),
+            ("_LATEST", lambda: _LATEST.append(object())),
+            ("_COUNTS", _count_twice),
+            ("_Register.names", _Register().add),
+        ],
+    )
+    def test_change_causes_one_warning_with_the_name(self, name: str, function: Callable[[], object]) -> None:
+        [warning] = warnings_of(discarding(function))
+        assert f"has changed {name}, which is outside the state" in str(warning.message)
+        assert "Keep the value in the state" in str(warning.message)
+        assert warning.filename == __file__
+
+    def test_change_before_a_refusal_causes_a_warning(self) -> None:
+        cluster = Cluster(shop_with(take=_note_and_refuse))
+        with pytest.warns(NondeterminismWarning, match="has changed _SEEN"), cluster, pytest.raises(zc.DomainError):
+            cluster.propose(Buy("ann", []))
+
+
 class _Colour(Enum):
     RED = 1
 
@@ -386,7 +505,8 @@ def _add_up_in_any_order(_shop: Shop, order: Order) -> int:
     return total
 
 
-_TITLES: dict[str, str] = {}
+_TITLES = {"ann": "Dr"}
+_titled = functools.cache(str.title)
 _CORRECT: dict[str, _NoteFunction] = {
     "nothing": lambda *_: "",
     "logging and a stopwatch": lambda *_: _log(),
@@ -400,7 +520,8 @@ _CORRECT: dict[str, _NoteFunction] = {
     "strptime": lambda *_: datetime.strptime("2027-01-04", "%Y-%m-%d"),
     "a named time zone": lambda shop, _: datetime.fromtimestamp(shop.last, ZoneInfo("Europe/Berlin")),
     "a set in any order": _add_up_in_any_order,
-    "a cache in a global": lambda _, order: _TITLES.setdefault(order.customer, order.customer.title()),
+    "a table in a global": lambda _, order: _TITLES.get(order.customer),
+    "functools.cache": lambda _, order: _titled(order.customer),
 }
 
 
@@ -446,10 +567,12 @@ class TestLimits:
         application = shop_with(take=take_number_first, note=lambda *_: time.time_ns())
         assert warnings_of(application, config=zc.ConsensusConfig(digest_interval=0)) == []
 
-    @pytest.mark.parametrize(("before", "expected"), [(19, AssertionError), (20, zc.DomainError)])
-    def test_only_the_first_20_commands_of_a_class_are_checked(self, before: int, expected: type[Exception]) -> None:
-        with Cluster(shop_with(take=take_number_first)) as cluster:
-            for _ in range(before):
-                cluster.propose(Buy("ann", []))
-            with pytest.raises(expected):
-                cluster.propose(Buy("ann", ["pear"]))
+    @pytest.mark.parametrize(("before", "expected"), [(19, 1), (20, 0)])
+    def test_only_the_first_20_commands_of_a_class_are_checked(self, before: int, expected: int) -> None:
+        application = shop_with(note=lambda _, order: order.customer == "late" and time.time() > 0)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            with Cluster(application) as cluster:
+                for customer in [*["ann"] * before, "late"]:
+                    cluster.propose(Buy(customer, []))
+        assert [each.category for each in caught].count(NondeterminismWarning) == expected

@@ -2,8 +2,8 @@
 
 - ``_cluster``, ``_calls``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: ``Cluster``, and the
   access to its nodes.
-- ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_difference``, ``_in_place``, ``_enum_values``: its checks
-  of an application.
+- ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
+  ``_enum_values``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
 - ``_contracts``, ``crashes``: test suites for replaceable parts.
 - ``simulation``, ``simulate``, ``pytest_plugin``, ``linearizability``: the simulator, its entry points, and its

@@ -94,6 +94,38 @@ class DumpTests(CliTestCase):
             {"ttl_ms": 60000, "max_sessions": 1000, "window": 64, "reply_bytes": 10000}, shown["session_settings"]
         )
 
+    def test_truncation_is_shown_under_every_filter(self) -> None:
+        with log_in(self.data) as log:
+            write(log, config(1), put(2), put(3), commit=1)
+            write(log, noop(3, 2), after=2, commit=2)
+        for arguments in (("--type", "command"), ("--term", 1), ("--from", 3), ("--to", 3), ("--last", 2)):
+            shown = [
+                each for each in self.lines("dump", self.data, *arguments) if each["kind"] in ("entry", "truncate")
+            ]
+            kinds = [each["kind"] for each in shown]
+            replaced = shown[kinds.index("truncate") - 1]
+            self.assertEqual((3, 1), (replaced["index"], replaced["term"]), arguments)
+
+    @pytest.mark.slow
+    def test_truncation_of_an_earlier_segment_is_shown_with_an_index_range(self) -> None:
+        with log_in(self.data) as log:
+            write(log, config(1), noop(2), commit=1)
+            for index in range(3, 40):
+                write(log, put(index), commit=1)
+            for index in range(3, 60):
+                write(log, put(index, 2), after=2 if index == 3 else None, commit=2)
+        for first in (5, 20, 38):
+            truncations = self.of_kind("truncate", "dump", self.data, "--from", first, "--to", first)
+            self.assertEqual([2], [each["last"] for each in truncations], first)
+
+    def test_last_counts_the_selected_entries(self) -> None:
+        with log_in(self.data) as log:
+            write(log, config(1), put(2), put(3), put(4), noop(5, 2), noop(6, 2), commit=1)
+        self.assertEqual([3, 4], self.indexes("--type", "command", "--last", 2))
+        self.assertEqual([4], self.indexes("--term", 1, "--last", 1))
+        self.assertEqual([2, 3, 4], self.indexes("--type", "command", "--last", 9))
+        self.assertEqual([], self.indexes("--type", "timer", "--last", 1))
+
     @pytest.mark.slow
     def test_type_filter_can_select_seals_marks_and_hard_states(self) -> None:
         make_log(self.data, 60)
