@@ -245,6 +245,20 @@ def test_read_state_returns_a_copy_if_the_application_is_a_state_machine_class(t
 
 
 @pytest.mark.slow
+def test_aio_node_gives_copies_of_the_state_of_a_state_machine_class(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with aio.Node(1, members(), tmp_path, zc.Application(Machine)) as node:
+            changes = node.changes()
+            await node.propose(["a"])
+            (await anext(changes)).command.append("from the change")
+            (await node.read_state(lambda machine: machine.items)).append("from the read")
+            (await node.wait_until(lambda machine: machine.items)).append("from the wait")
+            assert await node.read_state(lambda machine: machine.items) == [["a"]]
+
+    asyncio.run(main())
+
+
+@pytest.mark.slow
 def test_blocking_call_from_a_function_that_the_node_runs_is_an_error(node: blocking.Node) -> None:
     with pytest.raises(RuntimeError, match="cannot make a blocking call"):
         node.read_state(lambda _: node.propose("a"))
