@@ -13,9 +13,9 @@ from tests.kits.storage.crashes import power_failures
 from tests.kits.storage.log_store import DIRECTORY, content, entries, entry, log_on, records, segments
 from zlayer_consensus.errors import NoLog, StorageCorrupt, StorageFailed, WrongIdentity
 from zlayer_consensus.raft import NO_LOG, Entry, HardState, LogId, LogWrite
-from zlayer_consensus.storage._log.record import MARK, SEAL, SECTOR
+from zlayer_consensus.storage._log.record import MARK, SEAL, SECTOR, Batch
 from zlayer_consensus.storage._offline.backup import UNKNOWN_CLUSTER, BackupDamage, BackupFile, DirectorySummary
-from zlayer_consensus.storage._offline.directory_backup import DirectoryBackup
+from zlayer_consensus.storage._offline.directory_backup import DirectoryBackup, _KeptLog
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
@@ -27,6 +27,24 @@ def summary_of(backup: BackupFile) -> DirectorySummary:
 def commands_of(backup: BackupFile) -> list[Entry]:
     """Return the entries of a backup, without the first configuration."""
     return [each for each in backup.entries() if each.index > 1]
+
+
+class KeptLogTests(SynchronousTestCase):
+    def test_batch_has_the_same_effect_as_its_entries_one_by_one(self) -> None:
+        for seed in range(500):
+            draw = random.Random(seed)
+            snapshot = LogId(draw.randint(1, 3), draw.randint(1, 12))
+            whole = _KeptLog(snapshot)
+            single = _KeptLog(snapshot)
+            for _ in range(4):
+                first = draw.randint(1, 14)
+                terms = sorted(draw.choices((1, 2, 3, 4), k=draw.randint(1, 12)))
+                runs = tuple((first + terms.index(term), term) for term in sorted(set(terms)))
+
+                whole.apply(Batch(first, first + len(terms) - 1, runs, ()))
+                for index, term in enumerate(terms, first):
+                    single.apply(Batch(index, index, ((index, term),), ()))
+                self.assertEqual(vars(whole), vars(single), f"seed {seed}")
 
 
 class IntactDirectoryTests(SynchronousTestCase):
