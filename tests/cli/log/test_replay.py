@@ -21,8 +21,8 @@ from tests.kits.simulated_nodes.node_cluster import problems_of
 from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
 from zlayer_consensus.cli._log._replay import _values
 from zlayer_consensus.cli._plain import plain
-from zlayer_consensus.errors import SessionSequenceReused
-from zlayer_consensus.node import CommandApplied, ConsensusNode, TimerFired
+from zlayer_consensus.errors import ReplayDiverged, SessionSequenceReused
+from zlayer_consensus.node import CommandApplied, ConsensusNode, OfflineReplica, TimerFired
 
 
 class ReplayTestCase(LibraryTestCase):
@@ -245,6 +245,42 @@ class FailureTests(ReplayTestCase):
         self.replay(name="unguarded")
         self.replay("--from", 1)
         self.assertIn("computes another state", self.replay("--from", 1, name="unguarded", exit_code=9).stderr)
+
+    def lend_between_digests(self) -> list[int]:
+        """Lend four books, with a comparison of the state after each; return the indexes of the loans."""
+        self.start(digest_interval=0.5, snapshot_policy="never")
+        loans = []
+        for _ in range(4):
+            loans.append(self.lend())
+            self.cluster.run(1.2)
+        return loans
+
+    def test_state_is_hashed_only_at_the_newest_digest_in_the_range(self) -> None:
+        loans = self.lend_between_digests()
+        hashed = []
+        digest = OfflineReplica._digest
+        self.patch(OfflineReplica, "_digest", lambda replica: hashed.append(replica._state.index) or digest(replica))
+
+        for before, after in ((self.node.metrics().last_applied + 1, loans[3]), (loans[2], loans[1])):
+            hashed.clear()
+            notes = self.replay("--before", before).stderr
+            [index] = hashed
+            self.assertTrue(after < index < before)
+            self.assertIn(f"compared with the newest recorded digest, after entry {index}\n", notes)
+
+    def test_replay_says_if_no_digest_is_compared(self) -> None:
+        self.start(digest_interval=0)
+        self.lend()
+        self.assertIn("so the state is not compared", self.replay().stderr)
+
+    def test_error_names_the_first_digest_that_differs(self) -> None:
+        loans = self.lend_between_digests()
+        error = self.assertRaises(ReplayDiverged, zc.replay, library.unguarded, self.data)
+        self.assertTrue(loans[0] < error.index < loans[1])
+
+        found = self.replay(name="unguarded", exit_code=9)
+        self.assertIn(f"after entry {error.index} the digest is", found.stderr)
+        self.assertEqual(found.stdout.count("Lend("), 4)
 
     def test_exception_in_restore_is_the_fault_of_the_application_and_no_damage(self) -> None:
         self.start(library.tally)
