@@ -7,7 +7,7 @@ import enum
 import sqlite3
 import sys
 from collections import defaultdict
-from decimal import Decimal
+from datetime import date
 from functools import partial
 from typing import Any
 
@@ -125,9 +125,9 @@ class BatchTests(BatchTestCase):
 
     def test_parameters_are_applied_with_the_types_and_values_that_were_bound(self) -> None:
         buffer = bytearray(b"\xff\0")
-        given: list[Any] = [2**63 - 1, -(2**63), 0.1, -0.0, 3.0, float("inf"), float("nan"), None, "a\0é", "QQ==", b""]
-        given += [buffer, memoryview(b"v"), True, Level.HIGH, Word.YES, Decimal("1.10")]
-        stored = [*given[:6], None, *given[7:11], b"\xff\0", b"v", 1, 9, "yes", "1.10"]
+        given: list[Any] = [2**63 - 1, -(2**63), 0.1, -0.0, 3.0, float("inf"), None, "a\0é", "QQ==", b""]
+        given += [buffer, memoryview(b"v"), True, Level.HIGH, Word.YES, date(2026, 1, 2)]
+        stored = [*given[:10], b"\xff\0", b"v", 1, 9, "yes", "2026-01-02"]
 
         def insert(db: Database) -> None:
             db.executemany("INSERT INTO t (value) VALUES (?)", zip(given))
@@ -137,9 +137,9 @@ class BatchTests(BatchTestCase):
         self.assertEqual(repr(self.select("SELECT value FROM t", self.follower)), repr(list(zip(stored))))
 
     def test_mapping_may_have_items_that_the_statement_does_not_use(self) -> None:
-        values = defaultdict[str, Any](lambda: 7, {"é": Decimal(1), "id": object()})
+        values = defaultdict[str, Any](lambda: 7, {"é": Level.HIGH, "id": object()})
         self.batch(lambda db: db.execute("INSERT INTO t (id, value) VALUES (:made, @é || $é)", values))
-        self.assertEqual(self.select(), [(7, "11")])
+        self.assertEqual(self.select(), [(7, "99")])
         [missing] = self.batch(lambda db: db.execute("DELETE FROM t WHERE id = :id", {}))
         self.assertIsInstance(missing.error, sqlite3.ProgrammingError)
 

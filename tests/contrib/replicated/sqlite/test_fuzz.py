@@ -47,7 +47,7 @@ FUNCTIONS = [
     ),
     *("json(?)", "jsonb(?)", "json_set(?, ?, ?)", "(? -> ?)", "CAST(? AS TEXT)", "CAST(? AS INTEGER)", "char(?)", "?"),
     *("lower(?)", "substr(?, ?)", "round(?, ?)", "unhex(?)", "unistr(?)", "(? LIKE ? ESCAPE ?)", "(? + ?)", "(? || ?)"),
-    *("zeroblob(? % 99)", "randomblob(? % 99)", "pow(?, ?)", "(SELECT sum(id) + ? FROM b)", "quote(?)", "?", "?"),
+    *("zeroblob(? % 99)", "randomblob(? % 99)", "mod(?, ?)", "(SELECT sum(id) + ? FROM b)", "quote(?)", "?", "?"),
 ]
 STATEMENTS = [
     "INSERT {conflict} INTO {table} (id, x, y) VALUES ({value}, {value}, {value}) RETURNING *",

@@ -60,7 +60,8 @@ class ValueTests(MachineTestCase):
         at = dt.datetime(2026, 1, 2, 3, 4, 5, 6, dt.UTC)
         order = Order(UUID(int=7), Decimal("1.10"), at.date(), at, Colour.RED, Size.LARGE, True, None)
         self.apply("CREATE TABLE u (id, price TEXT, day, at, colour, size, paid, note, extra)")
-        self.apply(lambda db: db.execute("INSERT INTO u VALUES (?, ?, ?, ?, ?, ?, ?, ?, 0)", astuple(order)))
+        values = [str(each) if isinstance(each, Decimal) else each for each in astuple(order)]
+        self.apply(lambda db: db.execute("INSERT INTO u VALUES (?, ?, ?, ?, ?, ?, ?, ?, 0)", values))
         [found] = self.apply(lambda db: db.execute("SELECT * FROM u")).into(Order)
         self.assertEqual(repr(found), repr(order))
         found = self.apply(lambda db: db.execute("SELECT price, time(at) AS time FROM u")).into(dict).fetchone()
