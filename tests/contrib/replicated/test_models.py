@@ -490,7 +490,7 @@ class Position:
     count: Annotated[int, Field(gt=0)] = 0
 
 
-def test_plain_dataclass_inside_a_model_is_not_validated_like_any_instance() -> None:
+def test_default_of_a_plain_dataclass_inside_a_model_is_not_validated() -> None:
     basket: Any = create_model("Basket", first=(Position, ...))
     assert codec_for(list[basket], "request").from_json([{"first": {}}]) == [basket(first=Position())]
 
