@@ -17,7 +17,7 @@ async def main(reactor):
         clock=reactor,
     )
     await node.start()
-    await node.bootstrap()
+    await node.bootstrap({1: node.peer_address})
     await node.propose(Add("apple", 3))
     print(await node.read_state(lambda stock: stock.counts["apple"]), "apples")
     await node.shutdown()

@@ -21,7 +21,7 @@ async def main(reactor):
         clock=reactor,
     )
     await node.start()
-    await node.bootstrap()
+    await node.bootstrap({1: node.peer_address})
     for word in ("apple", "pear", "apple"):
         print(word, await node.propose(word))
     await node.shutdown()
