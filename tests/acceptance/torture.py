@@ -49,7 +49,7 @@ RAFT = {
 }
 # The WAN profile multiplies these by four.
 _WAN_TIMEOUTS = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
-_QUERIES = ("", "", "?forward=no", "?timeout=2", "?consistency=stale")
+_QUERIES = ("", "", "?forward=no", "?timeout=2", "?stale=yes")
 
 
 class Torture:

@@ -353,7 +353,7 @@ def _client_requests() -> list[bytes]:
         b"PUT /v1/members/2/address": b'{"peer_address":"d:1"}',
         b"POST /v1/transfer?timeout=5": b'{"target":2}',
     }
-    paths = (b"/health", b"/ready", b"/v1/status", b"/v1/keys/a?consistency=stale")
+    paths = (b"/health", b"/ready", b"/v1/status", b"/v1/keys/a?stale=yes")
     return client_requests(bodies, paths, b"PUT /v1/keys/k")
 
 

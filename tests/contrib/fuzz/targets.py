@@ -129,7 +129,7 @@ def _requests() -> list[bytes]:
         b"POST /v3/lease/grant": b'{"TTL":"5"}',
         b"POST /v3/kv/compaction": b'{"revision":1}',
     }
-    paths = (b"/v1/status", b"/v1/kv?prefix=a&limit=5&consistency=stale", b"/v1/kv/a?revision=1")
+    paths = (b"/v1/status", b"/v1/kv?prefix=a&limit=5&stale=yes", b"/v1/kv/a?revision=1")
     return client_requests(bodies, paths, b"PUT /v1/kv/k")
 
 

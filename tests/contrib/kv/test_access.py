@@ -90,8 +90,8 @@ class PrefixTests(AccessTestCase):
             ("start=app/a", 403),
             ("start=app/a&end=app00", 403),
             ("end=app/z", 403),
-            ("prefix=app/&consistency=stale&revision=1", 200),
-            ("consistency=stale", 403),
+            ("prefix=app/&stale=yes&revision=1", 200),
+            ("stale=yes", 403),
         ):
             self.assertEqual(self.code("GET", "/v1/kv?" + query, "app"), status, query)
 

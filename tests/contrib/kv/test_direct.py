@@ -33,8 +33,8 @@ class CommonRequestTests(CommonRequestTestCase):
     def test_query_options_are_accepted(self) -> None:
         self.exchange(request(b"PUT /v1/kv/key?timeout=2.5&forward=yes", body=b"x"))
         for query in (
-            b"consistency=stale",
-            b"consistency=linearizable&timeout=1",
+            b"stale=yes",
+            b"stale=no&timeout=1",
             b"forward=no;timeout=1e-1",
             b"",
             b"&",
@@ -73,7 +73,7 @@ class CommonRequestTests(CommonRequestTestCase):
         for leader, code in ((2, b"not_leader"), (None, b"no_leader")):
             self.direct.node.leader_id = self.standard.node.leader_id = leader
             self.assertIn(code, self.exchange(request(b"GET /v1/kv/key?forward=no")))
-            self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/kv/none?consistency=stale")))
+            self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/kv/none?stale=yes")))
             self.exchange(request(b"PUT /v1/kv/key", body=b"x"))
 
     def test_invalid_keys_and_options_are_refused(self) -> None:
@@ -81,8 +81,8 @@ class CommonRequestTests(CommonRequestTestCase):
             b"GET /v1/kv/",
             b"GET /v1/kv/a%",
             b"DELETE /v1/kv/%zz",
-            b"GET /v1/kv/key?consistency=lease",
-            b"GET /v1/kv/key?consistency=eventual",
+            b"GET /v1/kv/key?consistency=stale",
+            b"GET /v1/kv/key?stale=maybe",
             b"GET /v1/kv/key?revision=9",
             b"GET /v1/kv/key?%ff%0a=1",
             b"GET /v1/kv/key?fast",

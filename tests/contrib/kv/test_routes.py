@@ -131,28 +131,27 @@ class ConsistencyTests(StoreApiTestCase):
         self.put(b"key", b"1")
         self.node.calls.clear()
         self.request("GET", "/v1/kv/key")
-        self.request("GET", "/v1/kv/key?consistency=linearizable&timeout=2.5")
-        self.request("GET", "/v1/kv?consistency=linearizable")
+        self.request("GET", "/v1/kv/key?stale=no&timeout=2.5")
+        self.request("GET", "/v1/kv?stale=no")
         self.assertEqual(self.node.calls, [("read", None, None), ("read", 2.5, None), ("read", None, None)])
 
     def test_stale_read_succeeds_without_a_leader(self) -> None:
         self.put(b"key", b"1")
         self.node.calls.clear()
         self.node.leader_id = None
-        for option in ("stale=yes", "consistency=stale"):
-            self.assertEqual(self.request("GET", "/v1/kv/key?" + option).body, b"1")
-            self.assertEqual(len(self.request("GET", "/v1/kv?" + option).json["kvs"]), 1)
+        self.assertEqual(self.request("GET", "/v1/kv/key?stale=yes").body, b"1")
+        self.assertEqual(len(self.request("GET", "/v1/kv?stale=yes").json["kvs"]), 1)
         self.assertEqual(self.node.calls, [])
         self.assert_error(self.request("GET", "/v1/kv/key?stale=no"), 503, "no_leader")
 
     def test_stale_read_fails_on_a_stopped_node(self) -> None:
         self.node.stopped_by = RuntimeError()
-        self.assert_error(self.request("GET", "/v1/kv/key?consistency=stale"), 503, "node_stopped")
+        self.assert_error(self.request("GET", "/v1/kv/key?stale=yes"), 503, "node_stopped")
 
-    def test_lease_and_unknown_consistency_levels_are_refused(self) -> None:
+    def test_stale_is_the_only_option_for_the_consistency(self) -> None:
         for path in ("/v1/kv/key", "/v1/kv"):
-            self.assert_error(self.request("GET", path + "?consistency=lease"), 400, "lease_reads_refused")
-            self.assert_error(self.request("GET", path + "?consistency=eventual"), 400, "invalid_option")
+            self.assert_error(self.request("GET", path + "?consistency=stale"), 400, "unknown_option")
+            self.assert_error(self.request("GET", path + "?stale=lease"), 400, "invalid_option")
         self.assertEqual(self.node.calls, [])
 
 
@@ -163,10 +162,9 @@ class OptionTests(StoreApiTestCase):
         Without ``retain``, a member is removed permanently. A prefix with a malformed escape would select other keys.
         """
         for method, path, code, field in (
-            ("GET", "/v1/kv/key?consistncy=stale", "unknown_option", "consistncy"),
-            ("GET", "/v1/kv/key?consistency=stale&consistency=stale", "invalid_option", "consistency"),
-            ("GET", "/v1/kv/key?consistency=stale&fast", "unknown_option", "fast"),
-            ("GET", "/v1/kv/key?consistency=linearizable&stale=yes", "invalid_option", "stale"),
+            ("GET", "/v1/kv/key?stael=yes", "unknown_option", "stael"),
+            ("GET", "/v1/kv/key?stale=yes&stale=yes", "invalid_option", "stale"),
+            ("GET", "/v1/kv/key?stale=yes&fast", "unknown_option", "fast"),
             ("GET", "/v1/kv/key?stale=true", "invalid_option", "stale"),
             ("GET", "/v1/kv/key?forward=maybe", "invalid_option", "forward"),
             ("GET", "/v1/kv/key?revision=-1", "invalid_option", "revision"),
@@ -179,7 +177,7 @@ class OptionTests(StoreApiTestCase):
             ("GET", "/v1/kv?start=a%4", "invalid_option", "query"),
             ("GET", "/v1/status?x=1", "unknown_option", "x"),
             ("GET", "/v1/status?verbose", "unknown_option", "verbose"),
-            ("PUT", "/v1/kv/key?consistency=stale", "unknown_option", "consistency"),
+            ("PUT", "/v1/kv/key?stale=yes", "unknown_option", "stale"),
             ("PUT", "/v1/kv/key?forward", "invalid_option", "forward"),
             ("PUT", "/v1/kv/key?once", "unknown_option", "once"),
             ("DELETE", "/v1/members/3?retain", "invalid_option", "retain"),
@@ -198,7 +196,7 @@ class OptionTests(StoreApiTestCase):
             self.assertEqual(self.request("GET", "/v1/kv?timeout=" + value).status, 200)
 
     def test_empty_query_parameters_are_ignored(self) -> None:
-        for query in ("?", "?&", "?&&consistency=stale&"):
+        for query in ("?", "?&", "?&&stale=yes&"):
             self.assertEqual(self.request("GET", "/v1/kv" + query).status, 200)
 
     def test_timeout_option_is_passed_to_the_node(self) -> None:
@@ -298,7 +296,7 @@ class ForwardingTests(StoreApiTestCase):
             self.assertEqual(response.header("X-Leader-Addr"), "10.0.0.2:8000")
             self.assertEqual(attributes, {"leader_id": 2, "leader_client_address": "10.0.0.2:8000"})
         self.assertEqual(self.node.applied, 0)
-        self.assertEqual(self.request("GET", "/v1/kv?consistency=stale&forward=no").status, 200)
+        self.assertEqual(self.request("GET", "/v1/kv?stale=yes&forward=no").status, 200)
 
     def test_write_without_a_leader_gets_503_with_retry_after(self) -> None:
         self.node.leader_id = None

@@ -5,7 +5,7 @@ It uses only public names. Clients may call :class:`Put`, :class:`Delete`, :clas
 - ``PUT /v1/keys/KEY`` sets a key to the body, and ``DELETE`` removes it. Both respond with ``{"version": N}``, and take
   the options ``timeout`` and ``forward=no``, and the headers of a session.
 - ``GET /v1/keys/KEY`` responds with the value, and with its version in ``X-ZLayer-Version``. With the option
-  ``consistency=stale``, the node reads its own state.
+  ``stale=yes``, the node reads its own state.
 - ``GET /v1/keys`` responds with a page of ``entries`` from the key ``start`` on, and with the ``next`` key, if any.
   Keys and values are in Base64.
 
@@ -137,7 +137,7 @@ class _Routes:
 
     async def get(self, request: HttpRequest) -> HttpResponse:
         key = _key(request, Right.READ)
-        is_stale = _options(request).get(b"consistency") == b"stale"
+        is_stale = _options(request).get(b"stale") == b"yes"
         entry = await self._node.query(Get(key), stale=is_stale)
         if entry is None:
             return HttpResponse.of_json({"code": "key_not_found"}, 404)

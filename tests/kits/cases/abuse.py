@@ -280,7 +280,7 @@ class AbuseCases(SynchronousTestCase):
         self.writes = 4
         connections = [self.connect("client") for _ in range(3)]
         for connection in connections:
-            connection.sendall(request("GET", f"{self.keys_path}?consistency=stale", {}) * 100)
+            connection.sendall(request("GET", f"{self.keys_path}?stale=yes", {}) * 100)
         for _ in range(10):
             self.assertEqual(self.get("/health").status, 200)
         for connection in connections:

@@ -76,14 +76,14 @@ class OverloadCases(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_pipelined_range_reads_cause_no_election(self) -> None:
-        self.send(b"GET %s?consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n" % self.keys * 1000)
+        self.send(b"GET %s?stale=yes HTTP/1.1\r\nHost: localhost\r\n\r\n" % self.keys * 1000)
         self.assert_unharmed(1000)
 
     @pytest.mark.slow
     def test_range_reads_from_many_clients_cause_no_election(self) -> None:
-        for consistency in (b"stale", b"linearizable"):
+        for stale in (b"yes", b"no"):
             self.wires = self.wires[:1]
             for _ in range(290):
-                self.send(b"GET %s?consistency=%s HTTP/1.1\r\nHost: localhost\r\n\r\n" % (self.keys, consistency))
+                self.send(b"GET %s?stale=%s HTTP/1.1\r\nHost: localhost\r\n\r\n" % (self.keys, stale))
             self.assert_unharmed(290)
             self.before = self.state()

@@ -238,11 +238,11 @@ class BackupResponseTests(ApiTestCase):
     def test_query_options_are_validated_and_passed_to_the_node(self) -> None:
         self.request("GET", "/v1/backup?timeout=7&forward=no")
         self.assertEqual(("backup", 7.0, False, False), self.node.calls[-1])
-        self.assert_error(self.request("GET", "/v1/backup?consistency=lease"), 400, "lease_reads_refused")
+        self.assert_error(self.request("GET", "/v1/backup?stale=maybe"), 400, "invalid_option")
         self.assert_error(self.request("GET", "/v1/backup?force=yes"), 400, "unknown_option")
 
-    def test_both_options_for_a_stale_backup_are_passed_to_the_node(self) -> None:
-        for option, stale in (("stale=yes", True), ("consistency=stale", True), ("consistency=linearizable", False)):
+    def test_option_for_a_stale_backup_is_passed_to_the_node(self) -> None:
+        for option, stale in (("stale=yes", True), ("stale=no", False)):
             self.node.readers = [self.parts]
             self.request("GET", f"/v1/backup?{option}")
             self.assertEqual(("backup", None, None, stale), self.node.calls[-1])

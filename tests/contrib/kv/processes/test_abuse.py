@@ -24,5 +24,5 @@ class AbuseTests(abuse.AbuseCases):
 
     def test_node_survives_reads_with_one_corrupted_byte(self) -> None:
         """A corrupted request must not change the node's state or log a traceback, as ``tearDown`` checks (A-37)."""
-        for path in (b"/v1/kv?prefix=a&limit=5&consistency=stale", b"/v1/kv/a?revision=1"):
+        for path in (b"/v1/kv?prefix=a&limit=5&stale=yes", b"/v1/kv/a?revision=1"):
             self.send_corrupted("client", b"GET %b HTTP/1.1\r\nHost: localhost\r\n\r\n" % path)

@@ -46,7 +46,7 @@ class CommonRequestTests(CommonRequestTestCase):
     def test_query_reaches_the_route(self) -> None:
         self.exchange(request(b"PUT /v1/keys/key?timeout=2.5", body=b"x"))
         self.assertEqual(self.direct.node.calls, [("propose", 0, 0, 2.5, None)])
-        for query in (b"consistency=stale", b"consistency=linearizable&timeout=1", b"", b"&"):
+        for query in (b"stale=yes", b"stale=no&timeout=1", b"", b"&"):
             self.assertIn(b" 200 ", self.exchange(request(b"GET /v1/keys/key?" + query))[:14])
 
     def test_requests_take_the_fast_path_regardless_of_header_order_case_and_spacing(self) -> None:
@@ -99,7 +99,7 @@ class CommonRequestTests(CommonRequestTestCase):
         self.direct.node.leader_id = self.standard.node.leader_id = None
         self.assertIn(b"no_leader", self.exchange(request(b"GET /v1/keys/key")))
         self.assertIn(b"no_leader", self.exchange(request(b"PUT /v1/keys/key", body=b"x")))
-        self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/keys/none?consistency=stale")))
+        self.assertIn(b"key_not_found", self.exchange(request(b"GET /v1/keys/none?stale=yes")))
 
     def test_host_and_origin_checks_are_the_same_on_fast_and_standard_paths(self) -> None:
         for headers in (
@@ -203,7 +203,7 @@ class UnusualRequestTests(DirectTestCase):
 
 _KEYS = st.sampled_from([b"a", b"b%2Fc", b"%ff", b"", b"%", b"a/b", b"x" * 1100])
 _QUERIES = st.sampled_from(
-    [b""] * 5 + [b"?", b"?timeout=1", b"?consistency=stale", b"?forward=no", b"?revision=2", b"?x", b"?timeout=%31"]
+    [b""] * 5 + [b"?", b"?timeout=1", b"?stale=yes", b"?forward=no", b"?revision=2", b"?x", b"?timeout=%31"]
 )
 _HEADERS = st.sampled_from(
     [
