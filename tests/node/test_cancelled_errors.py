@@ -71,6 +71,7 @@ class TwistedCancellationTests(SynchronousTestCase):
         self.assertIn("CancelledError", failing_tasks(node)["hashing the state"])
 
     def test_digest_in_the_check_of_a_replay_stops_the_node(self) -> None:
+        self.cluster.settings["snapshot_policy"] = "never"
         self.cluster.result(self.cluster.bootstrap(1).propose(["set", "a", 1]))
         self.cluster.run(5.0)
         self.cluster.crash(1)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from twisted.internet.defer import gatherResults
 from twisted.internet.threads import deferToThread
 
 import zlayer_consensus as zc
@@ -26,9 +27,9 @@ from zlayer_consensus.errors import ExitCode, NotLeader
 class StandingAsideTests(ProcessesTestCase):
     application = "tests.kits.applications.totals:GOOD"
 
-    async def deploy_bad_release(self, *ids: int, amount: int = 1) -> None:
+    async def deploy_bad_release(self, *ids: int, amount: int = 1, **settings: Any) -> None:
         """Start three members, and give some of them the bad release. Then add, with the first of them as leader."""
-        self.cluster = self.new_cluster({"digest_interval": 0.2})
+        self.cluster = self.new_cluster({"digest_interval": 0.2, **settings})
         self.cluster.start(3)
         await self.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         for node_id in ids:
@@ -53,11 +54,11 @@ class StandingAsideTests(ProcessesTestCase):
         path = Path(self.cluster.nodes[node_id].directory, "node.toml")
         path.write_text(re.sub(pattern, replacement, path.read_text()))
 
-    async def stop(self, node_id: int) -> None:
+    async def stop(self, node_id: int, how: signal.Signals = signal.SIGTERM) -> None:
         async def has_ended() -> bool:
             return not self.cluster.nodes[node_id].running
 
-        self.cluster.kill(node_id, signal.SIGTERM)
+        self.cluster.kill(node_id, how)
         await self.wait_until(has_ended)
 
     async def start(self, node_id: int, release: str) -> None:
@@ -136,6 +137,26 @@ class StandingAsideTests(ProcessesTestCase):
         await self.restart(3, "GOOD")
         await self.assert_all_have(1)
 
+    async def test_member_that_differs_is_restarted_again_and_again_and_never_gives_a_wrong_answer(self) -> None:
+        await self.deploy_bad_release(3)
+        await self.wait_for_alarm(aside=3)
+
+        for total, how in enumerate([signal.SIGTERM, signal.SIGKILL] * 2, start=1):
+            if total == 3:  # from now on no comparison has a verdict, so only the record keeps the member aside
+                await self.stop(2)
+            await self.stop(3, how)
+            await self.start(3, "BAD")
+            for stale in (True, False):
+                with self.assertRaisesRegex(NotLeader, "stands aside, because its state differs"):
+                    await self.client_at(3).query(Total(), stale=stale, timeout=1)
+                self.assertEqual(await self.client_of(3).query(Total()), total)
+            self.assertEqual((await self.cluster.request(3, "GET", "/ready"))[0], 503)
+            self.assertEqual(await self.client_of(3).propose(Add(1)), total + 1)
+
+        await self.start(2, "GOOD")
+        await self.restart(3, "GOOD")
+        await self.assert_all_have(5)
+
     async def test_live_query_of_a_client_moves_to_another_member(self) -> None:
         await self.deploy_bad_release(3, amount=0)
         await self.client.transfer_leadership(1)
@@ -166,17 +187,18 @@ class StandingAsideTests(ProcessesTestCase):
         self.assertEqual(await self.client_of(3).query(Total()), 2)
 
     async def test_two_members_with_a_bad_release_are_healed_by_a_revert_with_sigterm(self) -> None:
-        await self.deploy_bad_release(3, 2)
+        await self.deploy_bad_release(3, 2, snapshot_logs_since_last=500)
         await self.wait_for_alarm(aside=1)
+        await gatherResults([self.client.propose(Add(0)) for _ in range(600)])  # a periodic snapshot would be due
 
         await self.restart(3, "GOOD")
         await self.wait_for_alarm(aside=2)
         await self.restart(2, "GOOD")
         await self.assert_all_have(1)
 
-        # The main of node 1 has failed at its query, which has not stopped the node.
+        # The main of node 1 has gone on waiting.
         self.assertIn("node 1 agrees with a majority again", self.log_of(1))
-        self.assertEqual(self.log_of(1).count(MAIN_STARTED), 2)
+        self.assertEqual(self.log_of(1).count(MAIN_STARTED), 1)
 
     async def test_minority_that_was_right_restores_the_others_after_they_have_saved_the_wrong_state(self) -> None:
         await self.deploy_bad_release(3, 2)

@@ -1,10 +1,10 @@
-"""The encoding of entries, and the feature levels of a restored cluster."""
+"""The encoding of entries, run ids, and the feature levels of a restored cluster."""
 
 from __future__ import annotations
 
 from unittest import TestCase
 
-from zlayer_consensus.raft import FIRST_LEVELS, TOOLKIT_LEVEL, Entry, EntryKind, FeatureLevels
+from zlayer_consensus.raft import FIRST_LEVELS, TOOLKIT_LEVEL, Entry, EntryKind, FeatureLevels, RunId
 
 
 class EntryTests(TestCase):
@@ -21,6 +21,17 @@ class EntryTests(TestCase):
     def test_entry_of_an_unknown_kind_is_refused(self) -> None:
         raw = Entry.make(7, 3, max(EntryKind) + 1).raw
         self.assertRaises(ValueError, Entry.decode, raw)
+
+
+class RunIdTests(TestCase):
+    def test_copy_is_told_apart_although_a_nonce_has_a_zero_byte(self) -> None:
+        """Only a nonce that is all zeros is unknown. About one random nonce in 32 has a zero somewhere."""
+        for position in range(8):
+            nonce = b"a" * position + b"\0" + b"a" * (7 - position)
+            run = RunId(1, nonce)
+            copy = RunId(1, b"x" * 8)
+            for later in (run, run.next(b"b" * 8)):
+                self.assertEqual((later.continues(run), later.continues(copy)), (True, False))
 
 
 class RestoredLevelsTests(TestCase):
