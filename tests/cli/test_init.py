@@ -118,15 +118,22 @@ class InitTests(CliTestCase):
                 self.assertEqual(clients.rights()["operator"], everything)
                 self.assertIn(str(self.root / str(at) / "tokens" / "operator"), printed)
 
+    def test_node_that_joins_a_local_cluster_without_tokens_requires_none(self) -> None:
+        self.init("a")
+        (self.root / "cluster" / "clients.toml").unlink()  # as 0.10 has written the directory
+        self.init("b", "--join", "127.0.0.1:7001")
+        self.assertIsNone(self.config("b").clients)
+
     def test_output_names_the_token_of_every_new_client(self) -> None:
         printed = self.init("a", "--token", "shop", "--token", "prometheus:")
         for name in ("shop", "prometheus", "operator"):
             self.assertEqual(printed.count(str(self.root / "cluster" / "tokens" / name)), 1)
 
     @pytest.mark.slow
-    def test_nodes_without_hosts_get_distinct_local_ports_and_no_tokens(self) -> None:
+    def test_nodes_without_hosts_get_distinct_local_ports_and_the_operators_token(self) -> None:
         self.init("a", "b", "c")
-        self.assertIsNone(self.config("c").clients)
+        token = (self.root / "cluster" / "tokens" / "operator").read_bytes().strip()
+        self.assertEqual(self.config("c").clients.identify(b"Bearer " + token, str).name, "operator")
         self.assertEqual(self.config("c").peer_endpoint, "tcp:7003:interface=127.0.0.1")
         self.assertEqual(self.config("c").client_address, "127.0.0.1:8003")
         self.assertIsNotNone(self.config("c").client_tls)

@@ -38,7 +38,7 @@ curl() {  # replaces the page's ids of a session and of its cluster with the rea
 touch session
 zconsensus init trial --application $application node-1 node-2 node-3
 zconsensus init trial --join 127.0.0.1:7001 node-4
-sed -i '/^.tls.client/,/^$/d' trial/*/node.toml
+sed -i -e '/^.tls.client/,/^$/d' -e '/^.clients/,/^$/d' trial/*/node.toml
 for n in 1 2 3 4; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >>log.txt 2>&1 & done
 zconsensus status --wait
 """

@@ -25,14 +25,14 @@ _SETTLED = """
 
 _BEFORE_THE_MOVE = """
     kill $!; wait $! || true; kill $(jobs -p); wait
-    zconsensus init trial --application kv node-1 node-2 node-3
-    for n in 1 2 3; do twistd -n --pidfile= zconsensus --config trial/node-$n/node.toml >trial/$n.log 2>&1 & done
-    zconsensus status --wait --config trial/node-1/node.toml
+    rm -r control-plane/node-?/data
+    for n in 1 2 3; do twistd -n --pidfile= zconsensus --config control-plane/node-$n/node.toml >$n.log 2>&1 & done
+    zconsensus status --wait
     etcd --data-dir old >old.log 2>&1 &
     until etcdctl --endpoints 127.0.0.1:2379 put moved/0 old; do sleep 1; done
     for n in $(seq 11); do printf '\\n%s\\n\\n\\n' "$(seq -f "put moved/$n/%g old" 100)" | etcdctl txn >/dev/null; done
 """
-"""Ends the trial of Kubernetes, and starts empty nodes and an etcd whose keys fill two pages of ``make-mirror``."""
+"""Ends the trial of Kubernetes, and starts its nodes empty, and an etcd with two pages of keys for ``make-mirror``."""
 
 
 def _run(commands: list[str], directory: Path) -> str:
