@@ -104,7 +104,7 @@ class SlowLinkTests(SynchronousTestCase):
     def test_token_function_is_called_for_each_request(self) -> None:
         tokens = ["old"]
         client = KeysClient(
-            self.reactor, ["10.0.0.1:8000"], discover=False, cluster_id="c" * 32, token=lambda: tokens[-1]
+            self.reactor, ["http://10.0.0.1:8000"], discover=False, cluster_id="c" * 32, token=lambda: tokens[-1]
         )
         self.transport = StringTransport()
         _ = client.get(b"a")

@@ -48,7 +48,8 @@ class ClusterClient(MemberCalls):
     :param clock: for all timeouts and pauses. The default is the reactor, with monotonic time.
     :param tls: for ``https``, which is then the default. The nodes' certificates are checked.
     :param token: the client's token, if the nodes ask for one. To replace it while the client runs, pass a function
-        that returns it, which is called for each request.
+        that returns it, which is called for each request. Without ``tls``, it goes only to loopback addresses, unless
+        one of ``addresses`` is an ``http://`` URL of another machine.
     :param timeout: the default timeout of each call, in seconds.
     :param agent: sends the requests, for tests without a network.
     :raises ValueError: if an address, the cluster's id or the token is invalid.
