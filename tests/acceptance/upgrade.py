@@ -1,6 +1,9 @@
 """Upgrades a state machine from the former minor version, and rolls it back, under load from both versions.
 
 ``python -m tests.acceptance.upgrade FORMER_CHECKOUT``
+
+The kind ``migration`` begins with two upgrades of a cluster whose members have a token, if the former
+version is 0.10.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from zlayer_consensus.errors import ExitCode
 from . import _ledger
 from ._harness import Harness, run_scenario
 from ._monitor import Violation
+from ._token_upgrade import upgrade_token_clusters
 
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
@@ -251,9 +255,13 @@ def main(module: str, procedure: type[Upgrade]) -> int:
         command = [sys.executable, "-m", module, *sys.argv[1:], "--kind"]
         with ThreadPoolExecutor(2) as pool:
             return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in kinds)))))
+
+    former = options.former.resolve()
+    if options.kind == "migration" and version_and_level(former)[0].startswith("0.10."):
+        upgrade_token_clusters(former)
     return run_scenario(
         f"upgrade-{options.kind}",
-        lambda harness: procedure(harness, options.kind, options.former.resolve()).run(),
+        lambda harness: procedure(harness, options.kind, former).run(),
         raft=RAFT,
         deadline=900,
         application=kinds[options.kind],

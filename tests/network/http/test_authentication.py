@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import hmac
 import socket
 import tempfile
 from pathlib import Path
@@ -26,16 +27,28 @@ from tests.kits.network import pki
 from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.network.http._helpers import GRANTED, FakeNode, Peer, http_response
 from zlayer_consensus.errors import ConfigError, InvalidMessage, PeerRefused, PeerUnreachable
-from zlayer_consensus.network import HttpNetwork, StreamNetwork, raft_service_resource, raft_site, request_limits
+from zlayer_consensus.network import (
+    HttpNetwork,
+    IdentifyRequest,
+    StreamNetwork,
+    raft_service_resource,
+    raft_site,
+    request_limits,
+)
+from zlayer_consensus.network._http._headers import identity_headers
+from zlayer_consensus.network._http._token import PeerToken
 from zlayer_consensus.raft import LogId, VoteRequest
 from zlayer_consensus.testing._contracts._log_store import refused
-from zlayer_consensus.testing._contracts._network import ENVELOPE
+from zlayer_consensus.testing._contracts._network import ENVELOPE, REPLIES
 from zlayer_consensus.tls import ClientTls, PeerTls
 
 reactor: Any = _reactor
 
 OLD, NEW = "correct-horse-battery-staple", "another-horse-battery-staple"
 VOTE = VoteRequest(5, LogId(1, 1), 3)
+IDENTITIES = dict(identity_headers(ENVELOPE))
+VOTE_PROOF = hmac.digest(OLD.encode(), b"\n".join([b"request", b"vote", *IDENTITIES.values()]), "sha256").hex().encode()
+IDENTITY = REPLIES["identify"]
 
 
 class AuthenticationCase(TestCase):
@@ -112,12 +125,12 @@ class RouteTests(AuthenticationCase):
                     response: Any = await HTTPClient(Agent(reactor)).request(method, url, headers=headers)
                     await response.content()
                     self.assertEqual(response.code, 401, name)
-                    self.assertEqual(response.headers.getRawHeaders("WWW-Authenticate"), ["Bearer"])
+                    self.assertEqual(response.headers.getRawHeaders("WWW-Authenticate"), ["ZLayer-Proof"])
         self.assertEqual(self.node.asked, [])
 
     async def test_both_sides_learn_the_remedy_and_the_log_is_limited(self) -> None:
         network = self.network()
-        sites = {"give the same token_file": self.site(), "the first line": self.site(token_file=self.file)}
+        sites = {"give the same token_file": self.site(), "Since 0.11": self.site(token_file=self.file)}
         for remedy, site in sites.items():
             address = self.listen(site)
             for _ in range(20):
@@ -195,18 +208,6 @@ class SendingTests(AuthenticationCase):
         with mock.patch("socket.getaddrinfo", return_value=[near]):
             await self.assert_served(self.network(OLD), address)
 
-    async def test_late_reply_opens_no_stream_which_would_carry_a_newer_token(self) -> None:
-        address = self.listen(raft_site(self.node, self.clock, token_file=self.file))
-        network, self.node.reply = self.network(OLD, kind=StreamNetwork), Deferred()
-        call = network.call(address, ENVELOPE, VOTE, 1000)
-        while not self.node.asked:
-            await deferLater(reactor, 0.001)
-        self.clock.advance(20)
-        with mock.patch.object(network, "authorizations", wraps=network.authorizations) as authorizations:
-            self.node.reply.callback(GRANTED)
-            await call
-        authorizations.assert_not_called()
-
     async def test_redirect_is_not_followed(self) -> None:
         elsewhere = Peer(http_response(b""))
         location = f"Location: http://{self.listen(elsewhere)}/raft/vote".encode()
@@ -220,8 +221,75 @@ class SendingTests(AuthenticationCase):
         self.assertIn("a proxy in front of it limits the size of requests, and has to allow 17 MiB", str(error))
 
 
+class ProofTests(AuthenticationCase):
+    async def status_of(self, address: str, name: str, headers: Any) -> int:
+        response: Any = await HTTPClient(Agent(reactor)).post(f"http://{address}/raft/{name}", b"", headers=headers)
+        await response.content()
+        return int(response.code)
+
+    async def identify(self, network: HttpNetwork, address: str) -> Any:
+        self.node.reply = IDENTITY
+        return await network.call(address, ENVELOPE, IdentifyRequest(b""), 1000)
+
+    async def assert_unproven(self, network: HttpNetwork, address: str) -> None:
+        error = await refused(self, PeerUnreachable, Deferred.fromCoroutine(self.identify(network, address)))
+        self.assertIn("no proof of the members' token", error.reason)
+        self.assertIn("Since 0.11", error.reason)
+
+    async def test_request_has_the_documented_proof_and_not_the_token(self) -> None:
+        peer = Peer(http_response(b"", b"503 Service Unavailable"))
+        await refused(self, PeerUnreachable, self.network(OLD, NEW).call(self.listen(peer), ENVELOPE, VOTE, 1000))
+        [head] = peer.requests
+        self.assertNotIn(b"battery", head)
+        self.assertIn(b"x-zlayer-proof: " + VOTE_PROOF, head.lower())
+
+    async def test_proof_admits_only_its_rpc_cluster_sender_and_target(self) -> None:
+        address = self.listen(self.site(token_file=self.file))
+        headers = {**IDENTITIES, b"X-ZLayer-Proof": VOTE_PROOF}
+        self.assertEqual(await self.status_of(address, "vote", headers), 415)  # the next check
+        for name in {*request_limits(), "stream"} - {"vote"}:
+            self.assertEqual(await self.status_of(address, name, headers), 401, name)
+        for header, value in IDENTITIES.items():
+            self.assertEqual(await self.status_of(address, "vote", {**headers, header: b"9" + value}), 401, header)
+
+    async def test_token_itself_admits_nobody(self) -> None:
+        address = self.listen(self.site(token_file=self.file))
+        for header, value in (("Authorization", f"Bearer {OLD}"), ("X-ZLayer-Proof", OLD)):
+            self.assertEqual(await self.status_of(address, "vote", {**IDENTITIES, header: value}), 401)
+
+    async def test_reply_to_identify_needs_a_proof_of_a_token_that_the_caller_has(self) -> None:
+        address = self.listen(self.site(token_file=self.token_file("server", NEW, OLD), insecure=True))
+        for token in (OLD, NEW):
+            self.assertEqual(await self.identify(self.network(token), address), IDENTITY)
+        await self.assert_unproven(self.network(OLD + "x"), address)
+        await self.assert_unproven(self.network(OLD), self.listen(self.site(insecure=True)))
+
+    async def test_proof_of_a_reply_holds_for_no_other_request_or_reply(self) -> None:
+        token = PeerToken(self.file, self.clock.seconds)
+        proofs = token.prove_reply(b"ab", b"c")
+        self.assertTrue(token.accepts_reply(b"ab", b"c", proofs))
+        for request, reply in ((b"xb", b"c"), (b"ab", b"x"), (b"a", b"bc")):
+            self.assertFalse(token.accepts_reply(request, reply, proofs))
+
+    async def test_open_stream_does_not_spare_a_reply_to_identify_its_proof(self) -> None:
+        address = self.listen(raft_site(self.node, self.clock, insecure=True))
+        network = self.network(OLD, kind=StreamNetwork)
+        await self.assert_served(network, address)
+        while network.transport(address) != "stream":
+            await deferLater(reactor, 0.001)
+        await self.assert_unproven(network, address)
+
+    async def test_only_a_members_certificate_spares_a_reply_its_proof(self) -> None:
+        address = self.listen(PeerTls(*self.certificate("node-2")).listen(self.site(), reactor))
+        network = self.network(OLD, tls=PeerTls(*self.certificate("node-1")))
+        self.assertEqual(await self.identify(network, address), IDENTITY)
+
+        address = self.listen(self.with_own_tls(self.site(insecure=True)), "localhost")
+        await self.assert_unproven(self.network(OLD, tls=ClientTls(self.certificate("node-1")[2])), address)
+
+
 class TokenFileTests(AuthenticationCase):
-    async def test_first_line_is_sent_and_every_line_is_accepted(self) -> None:
+    async def test_first_line_is_proven_and_every_line_is_accepted(self) -> None:
         address, network = self.listen(self.site(token_file=self.file)), self.network(NEW, OLD)
         await self.assert_refused(network, address)
         self.token_file("server", OLD, NEW)
@@ -242,7 +310,7 @@ class TokenFileTests(AuthenticationCase):
             self.token_file("server", OLD).chmod(0o600)
             self.clock.advance(1)
             await self.assert_served(network, address)
-        self.assertEqual(sum("neither sends nor accepts" in line for line in self.lines), 3)
+        self.assertEqual(sum("neither proves nor accepts" in line for line in self.lines), 3)
 
     async def test_file_that_cannot_be_opened_withdraws_the_token_only_if_it_has_changed(self) -> None:
         address, network = self.listen(self.site(token_file=self.file)), self.network(OLD)

@@ -67,6 +67,7 @@ class StreamPool:
         call :meth:`suspect`.
     :param connect_timeout, idle_timeout: see :class:`~zlayer_consensus.HttpNetwork`.
     :param traffic: counts the bytes.
+    :param identify_singly: whether an :class:`IdentifyRequest` never uses a stream, whose frames carry no proof.
     :param keep_open: whether each reply of a member to an :class:`IdentifyRequest` opens the streams that elections
         and writes need, or keeps them open.
     :param refusal: the log line for a peer at which several attempts have failed, with ``address`` and ``reason``.
@@ -83,6 +84,7 @@ class StreamPool:
         idle_timeout: float,
         traffic: Traffic | None = None,
         keep_open: bool = False,
+        identify_singly: bool = False,
         refusal: str = "{address} accepts no stream, so requests to it take more processor time: {reason}",
     ) -> None:
         self.on_end: Callable[[ClientStream], object] = lambda _stream: None
@@ -96,6 +98,7 @@ class StreamPool:
         self._idle_timeout = idle_timeout
         self._traffic = traffic
         self._keeps_open = keep_open
+        self._identifies_singly = identify_singly
         self._stopped = False
         self._links: dict[tuple[str, str], _Link] = {}
         """Keyed by address and lane. Contains only peers that have responded."""
@@ -112,23 +115,8 @@ class StreamPool:
         """Send one RPC; see :class:`~zlayer_consensus.network.INetwork`."""
         reply = self._send(address, envelope, request, timeout, progress)
         if self._keeps_open and isinstance(request, IdentifyRequest) and envelope.target_incarnation:
-            return self._on_timely_reply(reply, partial(self._keep_open, address, envelope))
+            return _on_reply(reply, partial(self._keep_open, address, envelope))
         return reply
-
-    def _on_timely_reply(self, reply: Deferred[RpcReply], action: Callable[[RpcReply], None]) -> Deferred[RpcReply]:
-        """Call ``action`` with the reply if that arrives within the connect timeout. The reply is passed on either way.
-
-        A late reply must not open a stream, because that sends the members' current token. A removed member could
-        otherwise delay its reply until the token has been replaced, and so obtain the new one.
-        """
-        deadline = self._clock.seconds() + self._connect_timeout
-
-        def replied(result: RpcReply) -> RpcReply:
-            if self._clock.seconds() <= deadline:
-                action(result)
-            return result
-
-        return reply.addCallback(replied)
 
     def _keep_open(self, address: str, envelope: Envelope, reply: RpcReply) -> None:
         """Open the streams to a peer, or keep them open, if its reply shows that it belongs to this node's cluster."""
@@ -147,6 +135,9 @@ class StreamPool:
     def _send(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
     ) -> Deferred[RpcReply]:
+        if self._identifies_singly and isinstance(request, IdentifyRequest):
+            return self._call_single(address, envelope, request, timeout, progress)
+
         lane = ENDPOINT_OF[type(request)].lane
         link = self._links.get((address, lane))
         if link is not None and link.stream is not None and link.stream.serves(envelope):
@@ -162,7 +153,7 @@ class StreamPool:
 
         if link is not None and link.stream is None:
             link.bypassed = True
-        return self._on_timely_reply(reply, lambda _reply: self._try_to_open(address, lane, envelope))
+        return _on_reply(reply, lambda _reply: self._try_to_open(address, lane, envelope))
 
     async def _send_when_open(
         self, address: str, envelope: Envelope, request: RpcRequest, timeout: float, progress: Progress | None
@@ -299,3 +290,13 @@ class StreamPool:
         for stream in list(self._streams):
             due = min(due, stream.check_timeouts(now))
         self._schedule_check(due)
+
+
+def _on_reply(reply: Deferred[RpcReply], action: Callable[[RpcReply], None]) -> Deferred[RpcReply]:
+    """Call ``action`` with the reply, and pass that on."""
+
+    def replied(result: RpcReply) -> RpcReply:
+        action(result)
+        return result
+
+    return reply.addCallback(replied)
