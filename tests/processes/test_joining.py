@@ -22,6 +22,8 @@ from tests.kits.system import child_environment, free_ports, wait_for
 from zlayer_consensus import ConsensusError
 from zlayer_consensus.blocking import ApplicationClient
 from zlayer_consensus.errors import ExitCode
+from zlayer_consensus.network._http._headers import caller_headers
+from zlayer_consensus.testing._contracts._network import ENVELOPE
 from zlayer_consensus.tls import CertificateAuthority, ClientTls
 
 pytestmark = pytest.mark.slow
@@ -113,6 +115,13 @@ class Fleet:
             connection.request(method, path, body, headers)
             yield connection.getresponse()
 
+    def accepts_proof_of(self, name: str, secret: str) -> bool:
+        headers = {key.decode(): value for key, value in caller_headers("append", ENVELOPE, 1, secret.encode())}
+        tls = ssl.create_default_context(cafile=self._authority)
+        with closing(HTTPSConnection(self.addresses[name], context=tls, timeout=TIMEOUT)) as connection:
+            connection.request("POST", "/raft/append", b"", headers)
+            return connection.getresponse().status != 401
+
     def status_with_a_wrong_token(self, name: str, method: str, path: str) -> int:
         with self.request(name, method, path, "new:7000", secrets.token_hex(32)) as response:
             return response.status
@@ -184,8 +193,8 @@ def test_cluster_grows_to_four_nodes_despite_a_token_used_twice_and_a_node_that_
             draft.write_text("\n".join(lines))
             draft.replace(machines.state(name) / "members.secret")
         time.sleep(2)
-    with machines.request("a", "POST", "/raft/append", "", secret) as response:
-        assert response.status == 401
+    assert not machines.accepts_proof_of("a", secret)
+    assert machines.accepts_proof_of("a", new_secret)
 
     # A voter and a learner stop and start again.
     for name in ("a", loser):
