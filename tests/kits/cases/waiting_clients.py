@@ -58,7 +58,8 @@ class WaitingCases(ApplicationTestCase, ConnectionsTestCase):
 
     def make(self, *, discover: bool = False, **options: Any) -> ApplicationClient:
         """Return a client that starts at ``self.home``. It is given the other addresses unless it can discover them."""
-        addresses = [f"client{each}:8000" for each in (self.home.node_id, *(() if discover else self.cluster.nodes))]
+        node_ids = (self.home.node_id, *(() if discover else self.cluster.nodes))
+        addresses = [f"http://client{each}:8000" for each in node_ids]  # so that a token needs no TLS
         client = ApplicationClient(
             self.clock, self.application, addresses, discover=discover, agent=self.make_agent(), **options
         )
