@@ -49,8 +49,7 @@ html_show_sphinx = False
 PACKAGE = "zlayer_consensus"
 _DIRECTIVES = re.compile(r"^\.\. (auto(?!method)\w+|currentmodule):: ([\w.]+)\S*((?:\n   :.*)*)", re.MULTILINE)
 
-_listed = run_path(str(Path(__file__).parent.parent / "tests" / "project" / "_public_names.py"))
-public_names, is_provisional = _listed["public_names"], _listed["is_provisional"]
+public_names = run_path(str(Path(__file__).parent.parent / "tests" / "project" / "_public_names.py"))["public_names"]
 
 
 def _exported(module: Any) -> list[str]:
@@ -99,7 +98,7 @@ def resolve(name: str) -> Any:
 
 
 class Public(SphinxDirective):
-    """``.. public:: package`` lists its public names by status, and documents those that have no other place."""
+    """``.. public:: package`` lists its public names, and documents those that have no other place."""
 
     required_arguments = 1
 
@@ -109,10 +108,7 @@ class Public(SphinxDirective):
         names = homes()[package]
         summary = cleandoc(import_module(package).__doc__ or "").splitlines()[0]
         text = f"``{package}``: {summary}\n\n"
-        for status in ("Stable", "Provisional"):
-            chosen = [name for name in sorted(names) if is_provisional(resolve(names[name])) == (status != "Stable")]
-            if chosen:
-                text += f"**{status}:** " + ", ".join(f":py:obj:`{name} <{names[name]}>`" for name in chosen) + "\n\n"
+        text += ", ".join(f":py:obj:`{name} <{names[name]}>`" for name in sorted(names)) + "\n\n"
         for name, home in names.items():
             if home == f"{package}.{name}" and home not in elsewhere:
                 text += _documentation(home, resolve(home))
@@ -179,21 +175,9 @@ def shorten_signature(*arguments: Any) -> tuple[str, str | None] | None:
     return _UNREADABLE_DEFAULT.sub("...", signature), returns
 
 
-def mark_provisional(_app: Sphinx, domain: str, _kind: str, content: nodes.Element) -> None:
-    """Handle ``object-description-transform``: label a provisional name, or such a member of a stable class."""
-    signature = content.parent[0]
-    if domain != "py" or "fullname" not in signature:
-        return
-    name, _, member = signature["fullname"].partition(".")
-    value = public_names().get(signature["module"], {}).get(name)
-    if is_provisional(value, member) and not (member and is_provisional(value)):
-        content.insert(0, nodes.paragraph("", "", nodes.strong(text="Provisional.")))
-
-
 def setup(app: Sphinx) -> None:
     # An interface is not a class, so autodoc shows its repr wherever it is an annotation, and has no hook for that.
     InterfaceClass.__repr__ = lambda interface: interface.__name__
     app.connect("autodoc-process-signature", shorten_signature)
-    app.connect("object-description-transform", mark_provisional)
     app.add_directive("autointerface", AutoInterface)
     app.add_directive("public", Public)

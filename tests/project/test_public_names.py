@@ -1,9 +1,8 @@
-"""Each public name has a status, and ``help`` describes each argument of a stable callable."""
+"""``help`` describes each argument of a public callable."""
 
 import inspect
 import re
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,9 +15,16 @@ from tests.kits.docstrings import run_example
 from zlayer_consensus import blocking, raft, testing
 from zlayer_consensus._util.functions import with_fields_of
 
-from ._public_names import is_provisional, public_names, statuses
+from ._public_names import public_names
 
 PRIVATE = ":meta private:"
+FOR_SPECIALISTS = re.compile(
+    r"\.(raft|daemon|quic|crashes|linearizability|simulation|"
+    r"Host|ServerInterface|DetectedProblem|SimulatedFileSystem)\b"
+)
+"""The parts whose docstrings need not name each argument."""
+LIVE_QUERIES = (".wait_until", ".watch")
+"""Their docstrings speak of the query in prose."""
 
 
 class Documented(NamedTuple):
@@ -32,7 +38,7 @@ def documented(function: Any, text: str) -> Documented:
 
 
 def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
-    """Yields a function, or the constructor and the stable methods of a class or an interface."""
+    """Yields a function, or the constructor and the methods of a class or an interface."""
     if inspect.isfunction(value):
         yield name, documented(value, inspect.getdoc(value) or "")
     elif isinstance(value, InterfaceClass):
@@ -49,17 +55,15 @@ def callables_of(name: str, value: Any) -> Iterator[tuple[str, Documented]]:
         for member, method in inspect.getmembers(value, lambda each: inspect.isroutine(each) and callable(each)):
             text = inspect.getdoc(method) or ""
             is_ours = str(getattr(method, "__module__", "")).startswith(zc.__name__) and PRIVATE not in text
-            if is_ours and not member.startswith(("_", "test_")) and not is_provisional(value, member):
+            if is_ours and not member.startswith(("_", "test_")):
                 yield f"{name}.{member}", documented(method, text)
 
 
-@cache
-def stable_callables() -> dict[str, Documented]:
+def public_callables() -> dict[str, Documented]:
     return {
         label: found
         for module, names in public_names().items()
         for name, value in names.items()
-        if not is_provisional(value)
         for label, found in callables_of(f"{module}.{name}", value)
     }
 
@@ -72,31 +76,6 @@ def said_about(parameter: str, text: str) -> str:
     return " ".join(described + [each for each in sentences if re.search(rf"``\*{{0,2}}{parameter}[`(=]", each)])
 
 
-def test_each_name_has_one_status_in_all_modules() -> None:
-    found: dict[int, set[str]] = {}
-    for module, names in public_names().items():
-        for name, value in names.items():
-            found.setdefault(id(value), set()).add(statuses()[module][name])
-            assert found[id(value)] in ({"stable"}, {"provisional"}), f"{module}.{name}"
-
-
-def test_listed_members_exist_and_are_provisional() -> None:
-    for module, lines in statuses().items():
-        for name, member in (each.split(".") for each in lines if "." in each):
-            kind = public_names()[module][name]
-            assert hasattr(kind, member) or f"self.{member}:" in inspect.getsource(kind), member
-            assert is_provisional(kind, member), member
-
-
-def test_applications_and_programs_without_twisted_have_no_stable_name() -> None:
-    packages = tuple(f"{zc.__name__}.{each}" for each in ("contrib", "aio", "blocking"))
-    for module, names in public_names().items():
-        for name, value in names.items():
-            origin = str(getattr(value, "__module__", ""))
-            if module.startswith(packages) or origin.startswith(packages):
-                assert is_provisional(value), f"{module}.{name}"
-
-
 def test_page_for_the_authors_of_drivers_names_no_private_class_of_the_core() -> None:
     text = (DOCS / "howto" / "core.rst").read_text(encoding="utf-8")
     classes = {name for name in re.findall(r"``([A-Z]\w+)", text) if hasattr(raft, name)}
@@ -104,28 +83,12 @@ def test_page_for_the_authors_of_drivers_names_no_private_class_of_the_core() ->
     assert classes - {*public_names()[raft.__name__], *public_names()[zc.__name__]} == set()
 
 
-def test_errors_that_stable_callables_raise_are_stable() -> None:
-    errors = public_names()["zlayer_consensus.errors"]
-    provisional = []
-    for label, each in stable_callables().items():
-        raised = " ".join(re.findall(r":raises ([^:]*):", each.text))
-        for name in re.findall(r"\w+", raised):
-            if name in errors and is_provisional(errors[name]):
-                provisional.append(f"{label}: {name}")
-    assert provisional == []
-
-
-def test_stable_callables_and_those_of_clients_and_applications_describe_each_argument() -> None:
-    callables = dict(stable_callables())
-    packages = tuple(f"{zc.__name__}.{each}" for each in ("aio", "blocking", "client", "contrib", "status", "tls"))
-    for module, names in public_names().items():
-        if module.startswith(packages):
-            for name, value in names.items():
-                callables.update(callables_of(f"{module}.{name}", value))
-    for name in ("Calls", "MemberCalls", "Leadership", "run", "run_from_environment"):
-        callables.update(callables_of(name, getattr(zc, name)))
-
-    found = callables.items()
+def test_public_callables_describe_each_argument() -> None:
+    found = [
+        (label, each)
+        for label, each in public_callables().items()
+        if not FOR_SPECIALISTS.search(label) and (".contrib." in label or not label.endswith(LIVE_QUERIES))
+    ]
     assert [
         f"{label}({name})" for label, each in found for name in each.parameters if not said_about(name, each.text)
     ] == []
