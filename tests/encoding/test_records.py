@@ -13,6 +13,7 @@ import pytest
 
 from tests.kits.applications.declared_types import holder
 from zlayer_consensus import ConversionError, DomainError, FunctionStateMachine, declare_raft_types
+from zlayer_consensus._encoding.typed import Record
 
 T = TypeVar("T")
 WAY_OUT = r".*make it a @property.*For an index, use such a field that holds keys.*needs a migration that fills it"
@@ -342,6 +343,71 @@ def test_check_of_a_command_gets_a_copy_and_notices_a_change_in_place() -> None:
     with pytest.raises(ConversionError, match=r"would change tags from \['new'\] to \['new', 'new'\]"):
         as_a_command(Tagged, command)
     assert command.tags == ["new"]
+
+
+@dataclass
+class Nested:
+    """Counts the runs of its constructor. That does what ``action`` says."""
+
+    inner: "list[Nested]"
+    action: str = ""
+    marks: list[int] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        RUNS.append(self.action)
+        if self.action == "raise":
+            raise ValueError("refused")
+        if self.action == "append":
+            self.marks.append(1)
+        if self.action == "replace":
+            self.marks = [2]
+        if self.action == "copy":
+            self.marks = list(self.marks)
+
+
+RUNS: list[str] = []
+
+
+def nested(depth: int, action: str = "") -> Nested:
+    """Return a chain of instances, the last of which has an action that its constructor has not seen."""
+    value = Nested([])
+    value.action = action
+    for _ in range(depth - 1):
+        value = Nested([value, Nested([])])
+    return value
+
+
+@pytest.mark.parametrize("action", ["", "copy"])
+def test_each_constructor_in_a_command_runs_once(action: str) -> None:
+    command = [nested(10, action), nested(1), nested(3)]
+    RUNS.clear()
+    assert as_a_command(list[Nested], command) == command
+    assert len(RUNS) == 19 + 1 + 5
+
+
+def test_work_of_the_check_does_not_grow_with_the_depth(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = []
+    write = Record.write
+    monkeypatch.setattr(Record, "write", lambda form, value, *rest: written.append(value) or write(form, value, *rest))
+    as_a_command(Nested, nested(18))
+    assert 35 < len(written) <= 4 * 35
+
+
+@pytest.mark.parametrize(
+    ("action", "problem"),
+    [
+        ("raise", "raised ValueError: refused"),
+        ("append", r"would change marks from \[\] to \[1\]"),
+        ("replace", r"would change marks from \[\] to \[2\]"),
+    ],
+)
+@pytest.mark.parametrize("position", [0, 1, 2])
+def test_innermost_constructor_is_checked_and_named(action: str, problem: str, position: int) -> None:
+    command = [nested(2), nested(3)]
+    command.insert(position, nested(5, action))
+    with pytest.raises(ConversionError, match=f"the constructor of Nested {problem}"):
+        as_a_command(list[Nested], command)
+    assert command[position] == nested(5, action)
 
 
 def test_check_of_a_command_tells_equal_values_of_different_types_apart() -> None:
