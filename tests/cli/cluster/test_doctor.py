@@ -8,6 +8,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Mapping
 from io import StringIO
 from typing import Any
@@ -363,6 +364,16 @@ class ClusterTests(NodeTestCase):
         self.expect(f"HARMLESS node-{node_id} (client{node_id}:8000) has a clock ", node_id, time_ms=later)
         self.expect("HARMLESS The members have different versions: ", node_id, version="0.0.1")
         self.expect(f"CONFIGURATION client{node_id}:8000 belongs to another cluster", node_id, cluster_id="00", term=0)
+
+    def test_members_with_different_minor_versions_of_python_are_named(self) -> None:
+        self.cluster.run(5)
+        responses = self.responses()
+        change(responses, 2, library="Python 3.99")
+        own = f"Python {sys.version_info.major}.{sys.version_info.minor}"
+        [found] = examine_cluster([*responses.values()])
+        self.assertEqual(
+            found.problem, f"have different libraries: {own} at node-1, Python 3.99 at node-2, {own} at node-3"
+        )
 
     @pytest.mark.slow
     def test_different_libraries_are_reported_with_their_members(self) -> None:
