@@ -289,11 +289,16 @@ def test_change_subscriber_that_falls_behind_gets_snapshot_restored_event(
 
 @pytest.mark.slow
 def test_discarded_change_iterator_is_unsubscribed(node: blocking.Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    copied: list[object] = []
-    monkeypatch.setattr(adapter, "deepcopy", copied.append)
+    buffered: list[object] = []
+    monkeypatch.setattr(adapter._Buffer, "append", lambda _buffer, change: buffered.append(change))
     node.changes()
     node.propose("a")
-    assert copied == []
+    assert buffered == []
+
+    kept = node.changes()
+    node.propose("b")
+    assert len(buffered) == 1
+    del kept
 
 
 @pytest.mark.slow
