@@ -12,7 +12,7 @@ PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install venv lint format docs test check coverage pythons lowest trial test-slow simulate soak promises fuzz acceptance mutants compat bench demo clean
+.PHONY: help install venv lint format docs test check coverage pythons lowest trial test-slow simulate soak promises fuzz acceptance mutants compat bench survey demo clean
 
 help: ## Show this list
 	@sed -n 's/^\([a-z-]*\):.*## /\1	/p' $(MAKEFILE_LIST) | expand -t 12
@@ -167,6 +167,10 @@ BENCHMARKS := benchmarks
 # Beside the nodes of another checkout: make bench ONLY=toolkit AGAINST=../other
 bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
 	@$(BIN)/python -m $(BENCHMARKS) $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
+
+# Some groups only, other inputs, or another checkout: make survey ONLY="calls log" SEED=7 CHECKOUT=../other
+survey: venv ## Time each feature through each interface beside a baseline, and list the worst ratios first
+	@$(BIN)/python -m benchmarks.survey $(ONLY) --seed $(SEED) $(if $(CHECKOUT),--checkout $(CHECKOUT))
 
 demo: install ## Run a state machine on three nodes, kill their leader, add a member, and replay a log
 	@$(BIN)/python examples/demo/demo.py

@@ -25,7 +25,7 @@ def main(suite: Suite) -> int:
     parser.add_argument("--quick", action="store_true", help="small sizes, and fewer cases")
     parser.add_argument("--save", action="store_true", help="put the results into docs/benchmark")
     parser.add_argument("--redraw", action="store_true", help="measure nothing, and draw the saved results again")
-    parser.add_argument("--against", metavar="DIRECTORY", type=_checkout, help="another checkout, to compare with")
+    parser.add_argument("--against", metavar="DIRECTORY", type=checkout, help="another checkout, to compare with")
     parser.add_argument("--rounds", type=int, default=7, help="how often each case is measured; the median is reported")
     parser.add_argument("--seconds", type=float, default=1.0, help="the duration of each measurement")
     suite.add_arguments(parser)
@@ -81,7 +81,8 @@ def _print(title: str, columns: Sequence[Column], rows: Iterable[Row]) -> list[R
     return seen
 
 
-def _checkout(path: str) -> str:
+def checkout(path: str) -> str:
+    """Return the path of a checkout, as the type of an option."""
     # Its nodes would otherwise run the installed code, and look just as fast.
     if not os.path.isdir(os.path.join(path, "zlayer_consensus")):
         raise argparse.ArgumentTypeError(f"{path} is not a checkout of this project")
