@@ -115,14 +115,15 @@ class ClusterTests(NodeTestCase):
         self.assertIn("If one more is lost, the cluster stops", found.consequence)
 
     @pytest.mark.slow
-    def test_cluster_without_a_leader_is_warned_against_restarting_a_member_that_stands_aside(self) -> None:
+    def test_cluster_without_a_leader_is_told_the_way_out_if_a_member_stands_aside(self) -> None:
         responses = self.responses(silent=(self.leader.node_id,))
         follower = self.follower.node_id
         change(responses, follower, problems=(Problem("stands_aside", "error", "stands aside", "", "", "", 7),))
 
         found = next(examine_cluster([*responses.values()]))
         self.assertIn(f"has no leader, and cannot elect node-{follower}", found.problem)
-        self.assertIn(f"the one that led last. Do not restart node-{follower}", found.remedy)
+        self.assertIn(f"the one that led last. A restart of node-{follower}", found.remedy)
+        self.assertRegex(found.remedy, "digest_interval = 0.*its state then counts as right")
 
     @pytest.mark.slow
     def test_member_without_a_client_address_is_reported_if_the_others_do_not_reach_it(self) -> None:
