@@ -369,6 +369,7 @@ class StoreTests(ContractTestCase):
         for node in cluster.nodes.values():
             _ = node.bootstrap([cluster.member(each) for each in (1, 2, 3)]).addErrback(lambda _: None)
         cluster.until(lambda: bool(causes) or any(each.is_leader for each in cluster.nodes.values()))
+        cluster.run(0.2)  # for the snapshot after the first entries
         for needs_snapshot in (False, True):
             if not causes:
                 leader = cluster.leader()
