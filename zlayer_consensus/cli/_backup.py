@@ -23,7 +23,7 @@ from .._util.sync import sync_directory_of, sync_file
 from ..client import ClusterClient
 from ..errors import DeadlineExceeded, ExitCode, NoLog, NotLeader, StorageError
 from ..node import application_of, decode_members, shapes_in
-from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary
+from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary, Layout
 from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output
@@ -103,24 +103,33 @@ def _require_stores(directory: DataDirectory) -> None:
                 raise NoLog(f"the log needs a snapshot, but {directory.unseen_snapshots}")
 
 
-def _from_directory(directory: DataDirectory, write: _Write) -> None:
-    """Make a backup of a data directory. Its node cannot start meanwhile.
+@contextmanager
+def kept_stopped(path: str) -> Iterator[None]:
+    """Keep the node of a data directory from starting.
 
-    :raises CommandFailed: if the node is running.
-    :raises ConsensusError: see :class:`DirectoryBackup`.
+    :raises CommandFailed: if it is running.
     """
-    path = directory.path
-    _require_stores(directory)
     with ExitStack() as stack:
         with suppress(FileNotFoundError):  # a copy of the directory may lack the file
-            lock = stack.enter_context(open(os.open(directory.layout.lock, os.O_RDONLY | os.O_NONBLOCK), "rb"))
+            lock = stack.enter_context(open(os.open(Layout(path).lock, os.O_RDONLY | os.O_NONBLOCK), "rb"))
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 process = lock.read(32).decode("ascii", "replace").strip()
                 text = f"{path}: the node is running, as process {process}; stop it first"
                 raise CommandFailed(text, ExitCode.DATA_DIRECTORY) from None
-        backup = DirectoryBackup(directory.files, path, directory.snapshots)
+        yield
+
+
+def back_up_directory(directory: DataDirectory, write: Callable[[bytes], object]) -> None:
+    """Make a backup of a data directory. Its node cannot start meanwhile.
+
+    :raises CommandFailed: if the node is running.
+    :raises ConsensusError: see :class:`DirectoryBackup`.
+    """
+    _require_stores(directory)
+    with kept_stopped(directory.path):
+        backup = DirectoryBackup(directory.files, directory.path, directory.snapshots)
         origin = backup.identity.origin
         for data in backup.contents(decode_members(origin)[0] if origin else ""):
             write(data)
@@ -327,7 +336,7 @@ def backup_command(
     if directory is None and snapshots is not None:
         raise click.UsageError("--snapshots needs --directory")
     found = None if directory is None else DataDirectory(directory, snapshots)
-    source = partial(_from_cluster, remote, stale, out) if found is None else partial(_from_directory, found)
+    source = partial(_from_cluster, remote, stale, out) if found is None else partial(back_up_directory, found)
     # If the backup goes to standard output, messages go to standard error.
     code = take(source, path, out.on(sys.stderr) if path == "-" else out)
     if found is not None and not found.has_log:

@@ -11,6 +11,7 @@ from .._plugins import CLI, load_plugins
 if TYPE_CHECKING:
     from ..node import Application
     from ..status import Status
+    from ._converter import Converter
     from ._finding import Finding
 
 
@@ -95,7 +96,24 @@ class CliPlugin:
         """Return how ``restore`` converts a file that is no backup, if this plugin recognizes the file."""
         return None
 
+    def converter(self, application: Application, directory: str) -> Converter | None:
+        """Return how ``convert`` treats the old data of an application, if this plugin knows its kind of state.
+
+        :param directory: for the converter's temporary files.
+        """
+        return None
+
 
 def cli_plugins() -> Iterator[CliPlugin]:
     """Yield the plugins. Each is imported when its turn has come."""
     return load_plugins(CLI, CliPlugin)
+
+
+def importer_for(paths: Sequence[str]) -> Importer | None:
+    """Return what converts a file into a backup, if one of the files is of a kind that a plugin knows."""
+    for path in paths:
+        for plugin in cli_plugins():
+            importer = plugin.importer(path)
+            if importer is not None:
+                return importer
+    return None

@@ -8,7 +8,7 @@ from zlib import crc32
 
 from ..._encoding.cbor import dumps, loads
 from ..._encoding.validation import validate
-from ...errors import InvariantBroken, StorageCorrupt, WrongIdentity
+from ...errors import ClusterTooOld, InvariantBroken, StorageCorrupt, WrongIdentity
 from .._file_operations import replacing
 from .._files import IFileSystem
 from .._interfaces import Identity
@@ -19,6 +19,14 @@ IDENTITY_NAME = "identity"
 _MAGIC = b"ZLIDENT1"
 _HEAD = struct.Struct("<8sHHII")
 _MAX_SIZE = 1 << 20
+
+
+def written_before_0_1(what: str) -> ClusterTooOld:
+    """Return the error for intact data in a format that only ``zconsensus convert`` reads."""
+    return ClusterTooOld(
+        f"a version before 0.1.0 has written {what}. Turn it into a new backup with zconsensus convert, and restore "
+        "that"
+    )
 
 
 def adopted_identity(mine: Identity, wanted: Identity, used: bool, path: str) -> Identity:
@@ -52,6 +60,7 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
 
     :raises StorageCorrupt: if the file is damaged.
     :raises WrongIdentity: if the file has a later format.
+    :raises ClusterTooOld: if it has an earlier one.
     """
     path = f"{directory}/{IDENTITY_NAME}"
     if not file_system.exists(path):
@@ -73,6 +82,8 @@ def read_identity(file_system: IFileSystem, directory: str) -> Identity | None:
             raise ValueError(f"there is no format {version}")
         plain = loads(body)
         identity = validate(plain, Identity)
+        if {"repair", "former"} <= plain.keys():
+            raise written_before_0_1(directory)
         # For a dataclass, msgspec accepts unknown keys, and missing ones that have a default.
         wrong = plain.keys() ^ asdict(identity).keys()
         if wrong:

@@ -187,6 +187,8 @@ def scan_records(
     segment: SegmentHeader,
     start: int = SEGMENT_HEADER,
     again: Callable[[int], bool] = lambda _offset: False,
+    *,
+    decodes: bool = True,
 ) -> Iterator[ScannedRecord]:
     """Iterate over the written sections of a segment from ``start`` on, including those after damage.
 
@@ -195,6 +197,7 @@ def scan_records(
     :param start: the offset of a record. The chain of the first record is checked only at the front of the segment.
     :param again: called with the offset of a damaged section. If it returns true, the file is read again from there.
         Use it for a segment that is still being written.
+    :param decodes: whether a record also counts as damaged if its checksums match, but its payload cannot be decoded.
     """
     size = segment.size
     salt = segment.salt
@@ -203,7 +206,7 @@ def scan_records(
     at = start
     while at + SECTOR <= size:
         try:
-            found = _scan_one(window, at, size, salt, chain)
+            found = _scan_one(window, at, size, salt, chain, decodes)
         except BadRecord as error:
             found = ScannedRecord(at, 0, None, None, str(error))  # its size is determined below
 
@@ -232,7 +235,7 @@ def scan_records(
         at += found.size
 
 
-def _scan_one(window: Window, at: int, size: int, salt: int, chain: int | None) -> ScannedRecord | None:
+def _scan_one(window: Window, at: int, size: int, salt: int, chain: int | None, decodes: bool) -> ScannedRecord | None:
     """Return the record at an offset, valid or damaged; None if its first sector is all zeros.
 
     :raises BadRecord: if there is no valid record header.
@@ -249,14 +252,19 @@ def _scan_one(window: Window, at: int, size: int, salt: int, chain: int | None) 
 
     try:
         payload = check_record(header, window.get(at, header.size), salt, chain)
-        # The payload is decoded only to check it.
-        if header.type == SEAL:
-            decode_seal(payload)
-        elif header.type == MARK:
-            if payload:
-                raise BadRecord("an empty record has a payload")
-        else:
-            decode_operations(payload)
+        if decodes:
+            _check_payload(header, payload)
     except (BadRecord, BadSegment) as error:
         return ScannedRecord(at, header.size, header, None, str(error))
     return ScannedRecord(at, header.size, header, payload, "")
+
+
+def _check_payload(header: RecordHeader, payload: bytes) -> None:
+    """Decode a payload, only to raise ``BadRecord`` or ``BadSegment`` if that fails."""
+    if header.type == SEAL:
+        decode_seal(payload)
+    elif header.type == MARK:
+        if payload:
+            raise BadRecord("an empty record has a payload")
+    else:
+        decode_operations(payload)

@@ -190,9 +190,10 @@ class SnapshotLoader:
             self._partial.clear()
         elif self._partial:
             raise ValueError("a block of the snapshot is incomplete")
-        self._block(chunk[:1], chunk)
+        self.load_block(chunk[:1], chunk)
 
-    def _block(self, kind: bytes, block: bytes) -> None:
+    def load_block(self, kind: bytes, block: bytes) -> None:
+        """Process a whole block, which begins with its kind."""
         if self._header is None:
             if kind != b"H":
                 raise ValueError("the snapshot does not start with its header")
@@ -207,6 +208,10 @@ class SnapshotLoader:
             self._end = _table(block, _END_KEYS)
         else:
             raise ValueError(f"the snapshot has a block {kind!r} in the wrong place")
+
+    def load_record(self, key: bytes, record: bytes) -> bytes:
+        """Return a record of the snapshot as the store keeps it."""
+        return verified(key, record)
 
     def _leases(self, block: bytes) -> None:
         leases = _plain.loads(block[1:])
@@ -226,7 +231,7 @@ class SnapshotLoader:
             at = key_at + key_size + record_size
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            self._store.load(key, verified(key, block[key_at + key_size : at]))
+            self._store.load(key, self.load_record(key, block[key_at + key_size : at]))
 
     def _past(self, block: bytes) -> None:
         at = 1
@@ -239,7 +244,7 @@ class SnapshotLoader:
             at = key_at + key_size + max(before_size - 1, 0)
             _check_end(at, block)
             key = block[key_at : key_at + key_size]
-            before = verified(key, block[key_at + key_size : at]) if before_size else None
+            before = self.load_record(key, block[key_at + key_size : at]) if before_size else None
             self._store.load_event(revision, key, before)
             self._events += 1
 

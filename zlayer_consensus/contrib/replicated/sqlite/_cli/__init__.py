@@ -1,6 +1,7 @@
 """What a state in SQLite adds to the ``zconsensus`` command.
 
 - ``_backups``: converts between backups and ordinary SQLite files.
+- ``_conversion``: reads a database from before version 0.3.0.
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ from typing import TYPE_CHECKING
 from ....._seam import CliPlugin
 
 if TYPE_CHECKING:
-    from ....._seam import EntryFormat, Importer
+    from ....._seam import Converter, EntryFormat, Importer
+    from .....node import Application
 
 __all__ = ["Databases"]
 
@@ -35,6 +37,17 @@ class Databases(CliPlugin):
         if is_database(path):
             return backup_of_database
         return None
+
+    def converter(self, application: Application, directory: str) -> Converter | None:
+        """Convert the data of a class whose state is a database."""
+        from ....._seam import declaration_of, shapes_in
+
+        if shapes_in(declaration_of(application, application.make_machine()).schema).get("evaluated") != "sqlite":
+            return None
+
+        from ._conversion import DatabaseConverter  # it needs the extra
+
+        return DatabaseConverter(application, directory)
 
 
 def _describe_changes(changes: bytes) -> Iterable[str]:
