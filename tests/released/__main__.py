@@ -1,4 +1,4 @@
-"""Writes the test data of this version: ``python -m tests.released``. Run it once for each release."""
+"""Writes the test data of this version: ``python -m tests.released``. Run it once for each version."""
 
 from __future__ import annotations
 

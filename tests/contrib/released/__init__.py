@@ -1,1 +1,1 @@
-"""Files and messages that released versions wrote for the store and for classes. Never change them."""
+"""Files and messages that earlier versions wrote for the store and for classes; see ``tests.released``."""

@@ -124,6 +124,20 @@ class Warehouse(ReplicatedDatabase, refusals=Negative):
         return {row[0]: row[1] for row in self.db.execute("SELECT item, sum(count) FROM stock GROUP BY item")}
 
 
+class SqlStock(ReplicatedDatabase, name="stock"):
+    """Takes over the database of a ``SqliteStateMachine``, which versions 0.1.0 and 0.2.0 had."""
+
+    migrations = MappingProxyType({1: "CREATE TABLE stock (item TEXT, count INTEGER)"})
+
+    @replicated.command
+    def add(self, item: str) -> None:
+        self.db.execute("INSERT INTO stock VALUES (?, 1)", [item])
+
+    @replicated.query
+    def counts(self) -> dict[str, int]:
+        return {row[0]: row[1] for row in self.db.execute("SELECT item, sum(count) FROM stock GROUP BY item")}
+
+
 class StoreCase(Case):
     """The store has a client of its own, and its nodes take encoded commands."""
 
@@ -142,6 +156,10 @@ class StoreCase(Case):
     def contents_at(self, address: str) -> Any:
         with kv_blocking.KeyValueClient([address], discover=False, timeout=TIMEOUT) as store:
             return list(store.range().kvs)
+
+    def write_at(self, address: str) -> None:
+        with kv_blocking.KeyValueClient([address], discover=False, timeout=TIMEOUT) as store:
+            store.put("new", "key")
 
 
 def _case_of(kind: type[Shelves | Warehouse]) -> Case:
@@ -178,3 +196,14 @@ CASES = {
     "class": _case_of(Shelves),
     "database": _case_of(Warehouse),
 }
+
+
+def _other_case(kind: Any, contents: dict[str, int]) -> Case:
+    return Case(zc.Application(kind), f"{__name__}:{kind.__name__}", [], [kind.add("nut")], contents, [], kind.counts())
+
+
+OTHER_CASES = {
+    "deploy": _other_case(LaterShelves, {"nut": 4}),
+    "sqlite": _other_case(SqlStock, CASES["database"].contents),
+}
+"""The kinds of data that are recorded in another way, or no longer."""

@@ -14,13 +14,17 @@ from zlayer_consensus._adapters.reactor import private_reactor
 
 
 @contextmanager
-def served(application: Application[Any, Any, Any], directory: Path | None = None, peer: str = "") -> Iterator[str]:
+def served(
+    application: Application[Any, Any, Any], directory: Path | None = None, peer: str = "", **options: Any
+) -> Iterator[str]:
     """Run a node, and provide its client address. By default, it has a new directory and any peer address."""
     reactor = private_reactor()
     free, client = (f"127.0.0.1:{port}" for port in free_ports(2))
     with TemporaryDirectory() as new:
         members = [InitialMember(1, peer or free, client)]
-        service = reactor.call(lambda: node_service(1, members, directory or new, application, reactor=reactor))
+        service = reactor.call(
+            lambda: node_service(1, members, directory or new, application, reactor=reactor, **options)
+        )
         reactor.call(service.startService)
         try:
             yield client

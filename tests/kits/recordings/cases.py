@@ -56,6 +56,11 @@ class Case:
         with blocking.ApplicationClient(self.application, [address], discover=False, timeout=TIMEOUT) as client:
             return client.query(self.query)
 
+    def write_at(self, address: str) -> None:
+        """Change the contents at a node."""
+        with blocking.ApplicationClient(self.application, [address], discover=False, timeout=TIMEOUT) as client:
+            client.propose(self.in_log[0])
+
 
 def as_text(data: bytes) -> str:
     """Return bytes as they are stored in a recording."""
@@ -68,9 +73,9 @@ def fields_of(message: Any) -> dict[str, Any]:
     return fields
 
 
-def unpack(case: Path, root: Path) -> Path:
-    """Extract the data directory of a case below ``root``, and return its path."""
-    with tarfile.open(case / "data.tar.xz") as archive:
+def unpack(case: Path, root: Path, name: str = "data") -> Path:
+    """Extract a data directory of a case below ``root``, and return its path."""
+    with tarfile.open(case / f"{name}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
         archive.extractall(root / case.name)
     return root / case.name / "data"

@@ -190,11 +190,9 @@ def write_members(relays: Sequence[Relay], rpcs: Collection[str], out: Path) -> 
 @contextmanager
 def new_release(releases: Path) -> Iterator[Path]:
     """Provide an empty directory, which becomes that of this version if all goes well. Exit if there is one."""
-    if ".dev" in VERSION:
-        sys.exit(f"{VERSION} is not a release; set the version first")
     target = releases / VERSION
     if target.exists():
-        sys.exit(f"{target} exists; the data of a release is never written again")
+        sys.exit(f"{target} exists; recorded data is never written again, so raise the version first")
     with TemporaryDirectory() as out:
         yield Path(out)
         copytree(out, target).chmod(0o755)
