@@ -11,7 +11,9 @@ from click.testing import CliRunner, Result
 from zlayer_consensus.cli import _program, program
 from zlayer_consensus.cli._plugin import CliPlugin, CommandGroup, ListedCommand
 
-TOOLKIT = "dev propose query check init certs bootstrap status doctor member transfer snapshot backup restore log"
+TOOLKIT = (
+    "dev propose query check init certs bootstrap status doctor member transfer snapshot backup restore convert log"
+)
 
 
 class Tools(CliPlugin):

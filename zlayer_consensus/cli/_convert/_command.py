@@ -15,9 +15,10 @@ from typing import BinaryIO, Final
 
 import click
 
+from ... import node  # which imports its modules when they are used
 from ..._util.sync import sync_directory_of, sync_file
 from ...errors import ClusterTooOld, ConsensusError, ExitCode
-from ...node import Application, declaration_of, describe
+from ...node import Application
 from ...raft import Membership
 from ...storage import encode_backup
 from .._application import import_application
@@ -46,7 +47,7 @@ def _converter_for(application: Application, directory: str) -> Converter:
 
 
 def _failed(source: str, error: Exception, way_out: str = "") -> CommandFailed:
-    text = f"{source} cannot be converted: {describe(error, _MAX_ERROR_TEXT)}{way_out}"
+    text = f"{source} cannot be converted: {node.describe(error, _MAX_ERROR_TEXT)}{way_out}"
     return CommandFailed(text, ExitCode.APPLICATION_FAILED)
 
 
@@ -73,7 +74,7 @@ def _read_snapshot(source: str, converter: Converter, stack: ExitStack, out: Out
 
     application = converter.application
     try:
-        declaration_of(application, application.make_machine()).check_newest(backup.end.membership)
+        node.declaration_of(application, application.make_machine()).check_newest(backup.end.membership)
     except ClusterTooOld:
         summary = backup.header.directory
         if summary is not None and summary.damage:
@@ -97,7 +98,7 @@ def _convert_snapshot(source: str, converter: Converter, target: BinaryIO, out: 
             return map(spool.read, sizes)
 
         application = converter.application
-        declaration = declaration_of(application, application.make_machine())
+        declaration = node.declaration_of(application, application.make_machine())
         membership = Membership.initial(old.point.membership.members.values(), declaration.levels, declaration.schema)
         point = replace(old.point, membership=membership)
         target.writelines(encode_backup(point, chunks, old.cluster_id, old.cluster_name))

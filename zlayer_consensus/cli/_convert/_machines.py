@@ -8,10 +8,10 @@ from itertools import chain
 from struct import Struct
 from typing import Any, Final
 
+from ... import node  # which imports its modules when they are used
 from ..._encoding import cbor
 from ..._encoding.plain import CBOR_DEPTH, Problem, Walk, unwrap, wrap
 from ..._encoding.shapes import Shape, changes
-from ...node import declaration_of, shapes_in
 from ...storage import FunctionStateMachine
 from .._converter import Converter, OldState
 
@@ -39,7 +39,8 @@ class MachineConverter(Converter):
         """See :meth:`Converter.convert_state`."""
         application = self.application
         machine = application.make_machine()
-        if "since" in shapes_in(declaration_of(application, machine).schema) or application.version != old.version:
+        shapes = node.shapes_in(node.declaration_of(application, machine).schema)
+        if "since" in shapes or application.version != old.version:
             raise ValueError(
                 f"it is at version {old.version} of its application. Convert and restore it with an application of "
                 "that version, without previous, and upgrade afterwards"
@@ -101,13 +102,13 @@ def _wire(value: Any, shape: Shape, position: int, path: str) -> Any:
     """
     kind, *rest = shape[position]
 
-    def inner(item: Any, node: int, step: str = "[]") -> Any:
-        return _wire(item, shape, node, path + step)
+    def inner(item: Any, at: int, step: str = "[]") -> Any:
+        return _wire(item, shape, at, path + step)
 
     if kind == "optional":
         return None if value is None else inner(value, rest[0], "")
     if kind in ("union", "class") and type(value) is dict:
-        nodes = rest[1] if kind == "union" else {name: node for name, (node, _default) in rest[0].items()}
+        nodes = rest[1] if kind == "union" else {name: at for name, (at, _default) in rest[0].items()}
         unknown = value.keys() - nodes.keys()
         if unknown:
             raise ValueError(f"{path} has {', '.join(sorted(map(str, unknown)))}, which its type lacks")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from ... import node  # which imports its modules when they are used
 from ...errors import ExitCode
-from ...node import read_sessions, shapes_in
+from ...node import shapes_in
 from ...raft import SnapshotPoint
 from ...storage import BackupFile
 from .._converter import OldState
@@ -58,6 +59,6 @@ def read_backup(backup: BackupFile) -> OldSnapshot:
 
     recorded = header.snapshot.membership
     chunks = backup.snapshot_chunks()
-    sessions = list(read_sessions(chunks).snapshot())
+    sessions = list(node.read_sessions(chunks).snapshot())
     state = OldState(chunks, shapes_in(recorded.schema), recorded.levels.application, recorded.levels.toolkit)
     return OldSnapshot(commit, header.cluster_id, header.cluster_name, backup.end, sessions, state, header.stale_of)
