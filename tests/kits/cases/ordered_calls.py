@@ -109,7 +109,7 @@ class OrderCases(OrderTestCase):
 
     @pytest.mark.slow
     def test_call_that_is_too_early_until_its_timeout_is_not_reported_as_overtaken(self) -> None:
-        self.patch(parts(self.leader).proposals, "_in_order", lambda batch: ([], batch))
+        self.patch(parts(self.leader)._dispatcher, "_in_order", lambda batch: ([], batch))
         self.assertIsInstance(self.cluster.result(self.call([1], timeout=0.7))[0], DeadlineExceeded)
 
     def test_call_that_has_timed_out_holds_up_no_later_one_and_never_takes_effect_after_it(self) -> None:
