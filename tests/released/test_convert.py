@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 import fcntl
 import json
+import subprocess
+import sys
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -12,10 +14,12 @@ import pytest
 from zope.interface import implementer
 
 import zlayer_consensus as zc
+from tests import ROOT
 from tests.kits.applications.functions import function_application
 from tests.kits.cases.releases import MEMBER, RestoringTestCase
 from tests.kits.cli import fingerprint
 from tests.kits.recordings.cases import unpack
+from tests.kits.system import free_ports
 from zlayer_consensus.daemon import replay
 from zlayer_consensus.storage import BackupFile, IStateMachine
 
@@ -217,3 +221,29 @@ class EarlyDataTests(RestoringTestCase):
             before = data(directory)
             self.assertIn("a version before 0.1.0 has written", self.refusal_of_node(PLAIN, directory))
             self.assertEqual(data(directory), before)
+
+    @pytest.mark.slow
+    def test_twistd_calls_the_directory_old_without_a_traceback(self):
+        directory = unpack(EARLY[0] / "plain", self.root)
+        peer, client = free_ports(2)
+        config = self.root / "node.toml"
+        config.write_text(
+            f"""
+            [node]
+            id = 1
+            data_dir = "{directory}"
+            application = "{PLAIN.reference}"
+            [listen]
+            peer = "tcp:{peer}:interface=127.0.0.1"
+            client = "tcp:{client}:interface=127.0.0.1"
+            [cluster]
+            members = [{{ id = 1, peer = "127.0.0.1:{peer}", client = "127.0.0.1:{client}" }}]
+            """
+        )
+        twistd = [sys.executable, "-c", "from twisted.scripts.twistd import run; run()", "-n", "--pidfile="]
+        for options in [], ["--check"]:
+            command = [*twistd, "zconsensus", "--config", config, *options]
+            done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
+            self.assertEqual(done.returncode, 15, done.stderr)
+            self.assertIn("zconsensus convert", done.stderr)
+            self.assertNotIn("Traceback", done.stderr + done.stdout)

@@ -13,7 +13,7 @@ from typing import Final
 
 from .._util.sync import replace_file
 from .._util.text import safe_text
-from ..errors import StorageCorrupt, StorageError, StorageFailed, WrongIdentity
+from ..errors import ClusterTooOld, StorageCorrupt, StorageError, StorageFailed, WrongIdentity
 from ._files import RealFileSystem
 from ._log.identity import read_identity
 from ._offline.inspect_snapshots import list_snapshots
@@ -112,6 +112,6 @@ def _has_our_files(directory: str, kind: str) -> bool:
             snapshots, _ = list_snapshots(RealFileSystem(), directory)
             return bool(snapshots)
         identity = read_identity(RealFileSystem(), directory)
-    except StorageError:
+    except (StorageError, ClusterTooOld):
         return True
     return identity is not None and bool(identity.cluster_id)

@@ -35,6 +35,7 @@ def effective_config(config: NodeConfig) -> EffectiveConfig:
 
     :raises ConfigFileError: if this is the first start, and the file has an error that prevents it.
     :raises StorageError: if the directory belongs to another node, or cannot be read.
+    :raises ClusterTooOld: if a version before 0.1.0 has written it.
     """
     identity = read_identity(RealFileSystem(), config.data_dir)
     if identity is None or not identity.cluster_id:
