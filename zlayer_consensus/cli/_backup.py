@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 import attrs
 import click
@@ -20,7 +20,6 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from .._util.sync import sync_directory_of, sync_file
-from ..client import ClusterClient
 from ..errors import DeadlineExceeded, ExitCode, NoLog, NotLeader, StorageError
 from ..node import application_of, decode_members, shapes_in
 from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary, Layout
@@ -32,6 +31,9 @@ from ._log._payload import describe_membership, plain_membership
 from ._options import DIRECTORY, SNAPSHOTS, STREAM
 from ._output import Output, at_time, printable
 from ._verified import verified
+
+if TYPE_CHECKING:  # importing it would slow down the commands that only read files
+    from ..client import ClusterClient
 
 _Write = Callable[[bytes], None]
 
