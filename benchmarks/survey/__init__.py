@@ -1,7 +1,7 @@
 """Times each feature through each interface, in processor time, beside a baseline of the same run.
 
-It shows maintainers where to look next. It is no test, and has no thresholds. It uses only public names, so that it
-can measure other checkouts, too.
+It shows maintainers where to look next. It is no test, and has no thresholds. It imports no private module, so that
+it can measure other checkouts, too.
 
 - ``__main__``, ``_run``: the command line, and the process that measures.
 - ``_rows``: what a group yields, and the report.

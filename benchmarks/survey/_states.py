@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import pickle
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from hashlib import sha256
 from typing import Any, NamedTuple
@@ -43,7 +44,7 @@ _FEATURES = {
         "pickle.dumps + SHA-256",
     ),
     "load": _Feature(
-        lambda machine: partial(_load, machine, _snapshot(machine)),
+        lambda machine: partial(_load, machine.fresh(), _snapshot(machine)),
         lambda value: partial(pickle.loads, pickle.dumps(value)),
         "pickle.loads",
     ),
@@ -53,7 +54,7 @@ _FEATURES = {
 def rows(plan: Plan) -> Rows:
     """Yield the rows."""
     for shape in SHAPES:
-        for size in plan.sizes(2000, 50_000):
+        for size in plan.sizes(1000, 10_000):
             for name, feature in _FEATURES.items():
                 ours = partial(_time_of, feature, shape, size, plan.seed)
                 baseline = partial(_baseline, feature, shape, size, plan.seed)
@@ -91,14 +92,16 @@ def _capture(machine: FunctionStateMachine, *, checks: bool) -> Any:
     return capture
 
 
-def _snapshot(machine: FunctionStateMachine) -> bytes:
-    return b"".join(machine.snapshot_steps(_capture(machine, checks=True)))
+def _snapshot(machine: FunctionStateMachine) -> list[bytes]:
+    return list(filter(None, machine.snapshot_steps(_capture(machine, checks=True))))
 
 
-def _load(machine: FunctionStateMachine, snapshot: bytes) -> FunctionStateMachine:
-    fresh = machine.fresh()
-    fresh.start_from(snapshot)
-    return fresh
+def _load(machine: FunctionStateMachine, chunks: list[bytes]) -> None:
+    async def stored() -> AsyncIterator[bytes]:
+        for chunk in chunks:
+            yield chunk
+
+    asyncio.run(machine.restore(stored()))
 
 
 def _digest(machine: FunctionStateMachine) -> bytes:
