@@ -1,7 +1,8 @@
 """The public test kit: a cluster, a disk and a network in memory, and contract suites for the replaceable parts.
 
-- ``_cluster``, ``_calls``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: ``Cluster``, and the
-  access to its nodes.
+- ``_cluster``, ``_cluster_nodes``, ``_cluster_time``, ``_failures``: ``Cluster``, its nodes, its clock, and what has
+  failed in the nodes.
+- ``_calls``, ``_call_router``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
 - ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
   ``_enum_values``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
