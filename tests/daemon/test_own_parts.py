@@ -135,7 +135,7 @@ def test_node_with_our_log_store_in_another_directory_keeps_waiting_for_its_peer
     def elsewhere(directory: str, node_id: int, reactor: Any) -> zc.FileLogStore:
         return zc.FileLogStore(f"{directory}/log", node_id, reactor=reactor)
 
-    monkeypatch.setattr("zlayer_consensus.daemon._node_service._REFRESH_SECONDS", 0.001)
+    monkeypatch.setattr("zlayer_consensus.daemon._data_directory._VOLUME_SECONDS", 0.001)
     two = members(2)
     with blocking.Node(1, two, tmp_path / "1", NOTES, config=QUICK, log_store=elsewhere, wait=False) as first:
         time.sleep(0.2)
