@@ -14,7 +14,7 @@ import pytest
 from tests import DOCS
 from tests.kits.cli import CliTestCase
 from zlayer_consensus._access.rights import Right
-from zlayer_consensus.cli._init import SYSTEMD_UNITS
+from zlayer_consensus.cli._templates import SYSTEMD_UNITS
 from zlayer_consensus.daemon._config._effective import effective_config
 from zlayer_consensus.daemon._config._model import NodeConfig
 from zlayer_consensus.daemon._config._parser import load_config
