@@ -12,8 +12,8 @@ from twisted.internet.defer import Deferred
 from tests.kits.web.fake_cluster import ONE, TWO, KeysClientTestCase
 from tests.kits.web.keys_clients import KeysClient
 from tests.kits.web.nonsense import NONSENSE, PAGE, frame
-from zlayer_consensus._encoding import calls
-from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame, take_frames
+from zlayer_consensus._calls import protocol
+from zlayer_consensus._calls.protocol import RESULT, Reply, encode_frame, take_frames
 from zlayer_consensus.errors import ClusterUnreachable, ConsensusError, OutcomeUnknown, RequestRefused
 
 READS: dict[str, Callable[[KeysClient], Deferred[Any]]] = {
@@ -109,7 +109,7 @@ class BrokenServerTests(KeysClientTestCase):
 
     def test_frame_that_is_too_large_is_refused_at_its_start_and_a_node_sends_none(self) -> None:
         self.assertRaises(ValueError, take_frames, bytearray(PAGE))
-        self.patch(calls, "MAX_RESPONSE_BYTES", 1100)
-        self.patch(calls, "MAX_REPLY_BYTES", 1000)
+        self.patch(protocol, "MAX_RESPONSE_BYTES", 1100)
+        self.patch(protocol, "MAX_REPLY_BYTES", 1000)
         replies = [Reply(position, RESULT, bytes(1000), 0) for position in range(3)]
         self.assertEqual(take_frames(bytearray(encode_frame(replies))), replies)

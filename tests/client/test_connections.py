@@ -21,7 +21,7 @@ from tests.kits.network.relay import Relay
 from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import client_resource
 from tests.kits.web.keys_clients import KeysClient
-from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
+from zlayer_consensus._calls.protocol import RESULT, Reply, encode_frame
 from zlayer_consensus.client._batches import BATCH_BYTES
 from zlayer_consensus.client._drivers._driver import Exchange, Request
 from zlayer_consensus.client._drivers._treq import TreqDriver

@@ -17,7 +17,7 @@ import pytest
 from tests.kits.applications.keys import TYPES, Entry
 from tests.kits.threads import in_thread
 from tests.kits.web.keys_clients import BlockingKeysClient
-from zlayer_consensus._encoding.calls import RESULT, Reply, decode_calls, encode_frame
+from zlayer_consensus._calls.protocol import RESULT, Reply, decode_calls, encode_frame
 from zlayer_consensus.client import BlockingDriver, _batches
 from zlayer_consensus.client._drivers import _blocking
 from zlayer_consensus.client._drivers._driver import Exchange

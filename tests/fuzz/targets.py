@@ -43,8 +43,8 @@ from tests.kits.web.fake_node import FakeNode
 from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus import Application, Host
 from zlayer_consensus._access.admission import TimeBudget
+from zlayer_consensus._calls.protocol import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._config.file import ConfigFileError
-from zlayer_consensus._encoding.calls import Call, CallKind, decode_calls, encode_calls, take_frames
 from zlayer_consensus._encoding.raft_types import declare_raft_types
 from zlayer_consensus._encoding.typed import _slices
 from zlayer_consensus._http import LimitedSite, SiteLimits, limited_site

@@ -51,8 +51,7 @@ from tests.kits.real_nodes.served_node import served
 from tests.kits.refusal_warnings import refusal_warnings
 from tests.kits.web.json_posts import post
 from zlayer_consensus import blocking
-from zlayer_consensus._encoding.calls import MAX_RESPONSE_BYTES
-from zlayer_consensus._encoding.cbor import FEW_ITEMS
+from zlayer_consensus._encoding.cbor import FEW_ITEMS, MAX_RESPONSE_BYTES
 from zlayer_consensus._encoding.refusals import REFUSAL, parts_of
 from zlayer_consensus.errors import CommandRefused
 from zlayer_consensus.testing import Cluster

@@ -8,7 +8,7 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
-from zlayer_consensus._encoding.calls import ANY_IN_JSON
+from zlayer_consensus._calls.protocol import ANY_IN_JSON
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.client._calls import Calls, unparsed
 from zlayer_consensus.client._live_queries import LiveQueries

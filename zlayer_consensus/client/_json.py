@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeVar
 from urllib.parse import urlencode
 
-from .._encoding.calls import ANY_IN_JSON
+from .._calls.protocol import ANY_IN_JSON
 from ._calls import Calls
 from ._cluster import ClusterClient
 from ._drivers._driver import JSON, Request

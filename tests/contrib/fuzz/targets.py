@@ -20,7 +20,7 @@ from tests.fuzz.targets import (
 )
 from tests.kits.storage.log_store import result
 from zlayer_consensus import errors
-from zlayer_consensus._encoding.calls import Call, CallKind, encode_calls
+from zlayer_consensus._calls.protocol import Call, CallKind, encode_calls
 from zlayer_consensus.contrib import kv
 from zlayer_consensus.contrib.kv import (
     APPLICATION,

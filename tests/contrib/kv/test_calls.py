@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from tests.contrib.kits.kv.etcd_wire import EtcdCase
 from tests.kits.web.wire import Wire, codes_of, replies_of
 from zlayer_consensus._access.admission import TimeBudget
-from zlayer_consensus._encoding.calls import PART, RESULT
+from zlayer_consensus._calls.protocol import PART, RESULT
 from zlayer_consensus.contrib import kv
 from zlayer_consensus.contrib.kv._commands import load_result
 from zlayer_consensus.daemon._api._clients import _calls

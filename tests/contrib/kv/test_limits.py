@@ -25,7 +25,7 @@ from tests.kits.web.grpc import GrpcClient, framed
 from tests.kits.web.wire import Wire
 from zlayer_consensus import Status
 from zlayer_consensus._access.admission import Admission, RequestKind
-from zlayer_consensus._encoding.calls import MAX_CALLS, CallKind
+from zlayer_consensus._calls.protocol import MAX_CALLS, CallKind
 from zlayer_consensus.contrib import kv
 from zlayer_consensus.daemon import ANYBODY, Principal, Right
 from zlayer_consensus.daemon._api._monitoring._status import find_problems

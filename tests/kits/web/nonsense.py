@@ -6,7 +6,7 @@ import json
 
 import cbor2
 
-from zlayer_consensus._encoding.calls import RESULT, Reply, encode_frame
+from zlayer_consensus._calls.protocol import RESULT, Reply, encode_frame
 
 PAGE = b"<html>Please log in</html>"
 

@@ -17,7 +17,7 @@ from tests.kits.web.connections import ConnectionsTestCase
 from tests.kits.web.hosts import client_resource
 from tests.kits.web.keys_clients import KeysClient
 from zlayer_consensus import Application, ConsensusNode, MemStateMachine
-from zlayer_consensus._encoding.calls import Call, decode_calls
+from zlayer_consensus._calls.protocol import Call, decode_calls
 from zlayer_consensus.client._caller import Caller
 from zlayer_consensus.errors import OutcomeUnknown
 

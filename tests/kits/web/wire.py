@@ -11,7 +11,7 @@ from twisted.internet.testing import StringTransport
 from twisted.python.failure import Failure
 from twisted.web.server import Site
 
-from zlayer_consensus._encoding.calls import RESULT, Reply, decode_error, take_frames
+from zlayer_consensus._calls.protocol import RESULT, Reply, decode_error, take_frames
 
 
 class Wire(StringTransport):

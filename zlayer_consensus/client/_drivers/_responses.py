@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias, TypeVar, get_type_hints
 import attrs
 import msgspec
 
-from ..._encoding.calls import Reply, decode_error
+from ..._calls.protocol import Reply, decode_error
 from ...errors import ConsensusError, NotLeader, RequestRefused, error_classes
 
 NOT_A_NODE: Final = "the response was not from a node"

@@ -17,7 +17,7 @@ from tests.kits.simulated_nodes.disasters import back_up_directory, restore
 from tests.kits.web.hosts import client_resource
 from tests.kits.web.sessions import session_headers
 from tests.kits.web.wire import Wire, codes_of
-from zlayer_consensus._encoding.calls import CallKind
+from zlayer_consensus._calls.protocol import CallKind
 from zlayer_consensus.daemon import TimeBudget
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site

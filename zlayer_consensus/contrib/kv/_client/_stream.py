@@ -13,7 +13,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.protocol import Protocol, connectionDone
 from twisted.python.failure import Failure
 
-from ...._encoding.calls import MAX_RESPONSE_BYTES
+from ...._encoding.cbor import MAX_RESPONSE_BYTES
 from ....client import MALFORMED, Response
 from ....errors import DomainError, PeerUnreachable
 from .._model import Changes, Event, KeyValue, Watch

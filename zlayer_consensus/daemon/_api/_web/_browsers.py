@@ -12,7 +12,7 @@ from functools import lru_cache
 from ipaddress import IPv4Address
 from typing import Any
 
-from ...._encoding.calls import CONTENT_TYPE
+from ...._calls.protocol import CONTENT_TYPE
 from ...._http import ApiError, Head
 from ....node import ConsensusNode
 

@@ -6,8 +6,8 @@ from typing import Annotated, Final, NamedTuple
 
 from msgspec import Meta
 
-from . import cbor
-from .validation import validate
+from .._encoding import cbor
+from .._encoding.validation import validate
 
 MAX_CHANGES: Final = 500
 """The most waits that one call adds, and the most that it cancels."""
