@@ -19,13 +19,13 @@ def check_constructors(walk: Walk) -> None:
     """
     try:
         for record, value, contained in _outermost(walk):
-            _check(record, value, walk.max_depth, with_contained=contained > 0)
+            _check(record, value, walk, with_contained=contained > 0)
     except Problem:
         # Nested instances share one copy, so an outer one may have got the blame for a change that an inner one has
         # made in place. With a copy for each, the first that fails is the culprit.
         if len(walk.constructed) > 1:
             for record, value, _ in walk.constructed:
-                _check(record, value, walk.max_depth, with_contained=False)
+                _check(record, value, walk, with_contained=False)
         raise
 
 
@@ -38,7 +38,7 @@ def _outermost(walk: Walk) -> Iterator[tuple[Record, Any, int]]:
         position -= 1 + contained
 
 
-def _check(record: Record, value: Any, max_depth: int, *, with_contained: bool) -> None:
+def _check(record: Record, value: Any, walk: Walk, *, with_contained: bool) -> None:
     """Check an instance. Its constructor gets decoded copies, so it sees what other members will see.
 
     :param with_contained: whether to check the instances in these copies, too.
@@ -48,21 +48,21 @@ def _check(record: Record, value: Any, max_depth: int, *, with_contained: bool) 
     for name, item in arguments.items():
         form = record.fields[name].form
         if not form.is_simple(item):
-            wires[name] = _wire_of(record, value, name, Walk(max_depth=max_depth))
+            wires[name] = _wire_of(record, value, name, walk.derived())
             arguments[name] = form.read(wires[name])
 
     if with_contained:
-        in_copies = Walk(max_depth=max_depth)
+        in_copies = walk.derived()
         for name in wires:
             record.fields[name].form.write(arguments[name], 0, in_copies)
         for inner_record, inner, _ in in_copies.constructed:
             # A change in place shows in the comparison of the outer instance.
-            _compare(inner_record, inner, inner_record.construct(_fields_of(inner_record, inner)), {}, max_depth)
+            _compare(inner_record, inner, inner_record.construct(_fields_of(inner_record, inner)), {}, walk)
 
-    _compare(record, value, record.construct(arguments), wires, max_depth)
+    _compare(record, value, record.construct(arguments), wires, walk)
 
 
-def _compare(record: Record, value: Any, again: Any, wires: dict[str, Any], max_depth: int) -> None:
+def _compare(record: Record, value: Any, again: Any, wires: dict[str, Any], walk: Walk) -> None:
     """Raise a problem unless the instance that the constructor has made has the same fields as ``value``.
 
     :param wires: the wire form of those fields of ``value`` of which the constructor has got a copy.
@@ -71,12 +71,12 @@ def _compare(record: Record, value: Any, again: Any, wires: dict[str, Any], max_
     names = [name for name in record.fields if name in wires or _is_replaced(value, again, name)]
     try:
         record.check_attributes([again])
-        wires_again = {name: _wire_of(record, again, name, Walk(max_depth=max_depth)) for name in names}
+        wires_again = {name: _wire_of(record, again, name, walk.derived()) for name in names}
     except Problem as problem:
         raise Problem(f"after {culprit}, {problem.at(type_name(record.kind))}") from None
 
     for name in names:
-        wire = wires[name] if name in wires else _wire_of(record, value, name, Walk(max_depth=max_depth))
+        wire = wires[name] if name in wires else _wire_of(record, value, name, walk.derived())
         if dumps(wire) != dumps(wires_again[name]):
             change = f"from {_excerpt(getattr(value, name))} to {_excerpt(getattr(again, name))}"
             raise Problem(f"{culprit} would change {name} {change}")
