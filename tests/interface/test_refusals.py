@@ -308,13 +308,13 @@ def test_refusal_that_only_previous_declares_counts_as_declared_until_the_rise()
 
 def test_class_with_the_same_name_in_another_application_does_not_matter() -> None:
     other = zc.declare_raft_types(refusals=Orders.Closed)
-    assert type(other.own_refusal(zc.DomainError("Closed"))) is Orders.Closed
-    assert type(SHOP.types.own_refusal(zc.DomainError("Closed"))) is Closed
+    assert type(other.restore_refusal(zc.DomainError("Closed"))) is Orders.Closed
+    assert type(SHOP.types.restore_refusal(zc.DomainError("Closed"))) is Closed
 
 
 def test_refusal_of_a_check_does_not_become_the_result_of_a_command() -> None:
     error = CommandRefused("Closed", "we open at nine")
-    assert SHOP.types.own_refusal(error) is error
+    assert SHOP.types.restore_refusal(error) is error
 
 
 @pytest.mark.parametrize("refusals", [SoldOut, None])
@@ -329,26 +329,26 @@ def test_refusal_can_be_a_part_of_a_result_whether_or_not_it_is_declared(refusal
 )
 def test_refusal_that_cannot_be_built_is_plain_and_says_why(details: dict[str, int], cause: str) -> None:
     error = zc.DomainError("SoldOut", "from another release", details)
-    assert SHOP.types.own_refusal(error) is error
+    assert SHOP.types.restore_refusal(error) is error
     assert cause in notes_of(error)[0]
 
 
 def test_constructor_of_a_refusal_does_not_run_at_the_caller() -> None:
     kind = attrs.make_class("Few", {"left": attrs.field(type=int, validator=attrs.validators.gt(0))}, (zc.DomainError,))
-    made: Any = zc.declare_raft_types(refusals=kind).own_refusal(zc.DomainError("Few", "", {"left": 0}))
+    made: Any = zc.declare_raft_types(refusals=kind).restore_refusal(zc.DomainError("Few", "", {"left": 0}))
     assert (type(made), made.left) == (kind, 0)
 
 
 def test_refusal_of_another_release_may_lack_a_field_with_a_default_or_have_a_further_one() -> None:
-    assert SHOP.types.own_refusal(zc.DomainError("Replaced", "", {"item": "pear"})) == Replaced("pear")
+    assert SHOP.types.restore_refusal(zc.DomainError("Replaced", "", {"item": "pear"})) == Replaced("pear")
 
-    made = SHOP.types.own_refusal(zc.DomainError("SoldOut", "", {"item": "pear", "since": 3}))
+    made = SHOP.types.restore_refusal(zc.DomainError("SoldOut", "", {"item": "pear", "since": 3}))
     assert made == SoldOut("pear")
 
 
 def test_refusal_with_a_renamed_field_is_plain_and_does_not_get_the_default() -> None:
     error = zc.DomainError("Replaced", "", {"item": "pear", "substitutes": []})
-    assert SHOP.types.own_refusal(error) is error
+    assert SHOP.types.restore_refusal(error) is error
     assert "has 'substitutes' and lacks 'offers'" in notes_of(error)[0]
 
 
@@ -362,7 +362,7 @@ def test_refusal_whose_details_are_too_large_is_plain_and_gets_no_defaults() -> 
     error = zc.DomainError(*parts_of(kind(**TOO_LARGE)))
     assert error.details == {"not sent": "the details are too large"}
     assert "too large" in zc.declare_raft_types(refusals=kind).problem_of_refusal(kind(**TOO_LARGE))
-    assert zc.declare_raft_types(refusals=kind).own_refusal(error) is error
+    assert zc.declare_raft_types(refusals=kind).restore_refusal(error) is error
     assert "too large" in notes_of(error)[0]
 
 
@@ -403,7 +403,7 @@ def changed_fee() -> WithFee:
 
 
 def as_it_arrives(refusal: zc.DomainError) -> Any:
-    return zc.declare_raft_types(refusals=type(refusal)).own_refusal(zc.DomainError(*parts_of(refusal)))
+    return zc.declare_raft_types(refusals=type(refusal)).restore_refusal(zc.DomainError(*parts_of(refusal)))
 
 
 @pytest.mark.parametrize(
@@ -458,14 +458,14 @@ def test_undeclared_refusal_with_a_type_that_cannot_be_converted_keeps_its_other
 
 @pytest.mark.parametrize("how", DECLARED)
 def test_refusal_keeps_its_fields_in_a_copy_and_in_another_process(how: str) -> None:
-    arrived = SHOP.types.own_refusal(zc.DomainError(*parts_of(ERRORS[how]())))
+    arrived = SHOP.types.restore_refusal(zc.DomainError(*parts_of(ERRORS[how]())))
     assert_is_like(copy.copy(arrived), arrived)
     assert_is_like(pickle.loads(pickle.dumps(arrived)), arrived)
 
 
 def test_types_keep_their_refusals_in_another_process() -> None:
     types = pickle.loads(pickle.dumps(SHOP.types))
-    assert type(types.own_refusal(zc.DomainError("Closed"))) is Closed
+    assert type(types.restore_refusal(zc.DomainError("Closed"))) is Closed
 
 
 SENT_BY_0_9_0 = {
@@ -492,13 +492,13 @@ def test_refusal_is_sent_with_the_values_that_0_9_0_sends(how: str) -> None:
 @pytest.mark.parametrize("how", DECLARED)
 def test_refusal_from_0_9_0_arrives_as_it_was_raised(how: str) -> None:
     plain = zc.DomainError(*REFUSAL.decode(SENT_BY_0_9_0[how]))
-    assert_is_like(SHOP.types.own_refusal(plain), ERRORS[how]())
+    assert_is_like(SHOP.types.restore_refusal(plain), ERRORS[how]())
 
 
 def test_field_message_without_a_default_gets_the_message_that_0_9_0_sends() -> None:
     kind = with_field(str, "message")
     plain = zc.DomainError(*REFUSAL.decode(b"\x83cOddbno\xa0"))
-    assert zc.declare_raft_types(refusals=kind).own_refusal(plain) == kind("no")
+    assert zc.declare_raft_types(refusals=kind).restore_refusal(plain) == kind("no")
 
 
 @pytest.mark.parametrize(
@@ -506,7 +506,7 @@ def test_field_message_without_a_default_gets_the_message_that_0_9_0_sends() -> 
 )
 def test_field_that_0_9_0_sends_in_another_form_makes_the_refusal_plain(kind: Any, details: Any) -> None:
     error = zc.DomainError("Odd", "", details)
-    assert zc.declare_raft_types(refusals=with_field(kind)).own_refusal(error) is error
+    assert zc.declare_raft_types(refusals=with_field(kind)).restore_refusal(error) is error
 
 
 @pytest.mark.parametrize("result", [list[int | Explained], dict[str, tuple[Explained, ...]]])

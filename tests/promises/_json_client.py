@@ -12,7 +12,7 @@ from zlayer_consensus._calls.protocol import ANY_IN_JSON
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.client._calls import Calls, unparsed
 from zlayer_consensus.client._live_queries import LiveQueries
-from zlayer_consensus.errors import DomainError, RequestRefused, for_python
+from zlayer_consensus.errors import DomainError, RequestRefused, restore_call_failed
 
 from ._bank import AccountClosed
 
@@ -51,4 +51,4 @@ async def _result(sending: Awaitable[Any]) -> Any:
     except (DomainError, RequestRefused) as error:
         if error.reason == AccountClosed.__name__:
             raise AccountClosed(error.details["account"]) from None
-        raise for_python(error) from None
+        raise restore_call_failed(error) from None

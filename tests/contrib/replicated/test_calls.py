@@ -142,8 +142,8 @@ def test_refusal_keeps_its_class_at_every_node_in_a_session_and_from_a_query(app
 def test_reason_does_not_select_a_class_of_another_application_or_turn_a_check_into_a_result() -> None:
     types = zc.Application(InObjects).types
     for error in (zc.DomainError("NotHeld"), CommandRefused("Refused"), zc.DomainError("CommandRefused")):
-        assert zc.Application(example("jobs").Jobs).types.own_refusal(error) is error
-    assert type(types.own_refusal(CommandRefused("Refused"))) is CommandRefused
+        assert zc.Application(example("jobs").Jobs).types.restore_refusal(error) is error
+    assert type(types.restore_refusal(CommandRefused("Refused"))) is CommandRefused
 
 
 def test_wrong_call_is_refused_before_anything_is_proposed(app: Running) -> None:

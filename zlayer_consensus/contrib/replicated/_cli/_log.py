@@ -7,7 +7,7 @@ from typing import Any
 
 from ...._encoding.method_calls import method_in
 from ...._seam import amount, open_reply, plain
-from ....errors import CallFailed, for_python
+from ....errors import CallFailed, restore_call_failed
 from .._encoded_calls import OWN_PREFIX, without_types
 from .._entry import MIGRATION_KINDS, VERDICT, Evaluated, EvaluatedKind, decode_calls, migrations_in
 
@@ -94,7 +94,7 @@ def _call(call: bytes, outcome: bytes) -> tuple[dict[str, Any], str]:
     if refusal is None:
         result = without_types(data)
         return fields | {"result": plain(result)}, text if name.startswith(OWN_PREFIX) else f"{text} -> {result!r}"
-    if isinstance(failed := for_python(refusal), CallFailed):
+    if isinstance(failed := restore_call_failed(refusal), CallFailed):
         failure = {"exception": failed.exception, "text": failed.text}
         return fields | {"failure": failure}, f"{text} FAILED with {failed.exception}: {failed.text}"
     refused = {"reason": refusal.reason, "message": refusal.message, "details": plain(refusal.details)}
