@@ -57,6 +57,29 @@ class WithPostInit(pydantic.BaseModel):
         self.total = sum(self.prices)
 
 
+class WithAlias(WithPostInit):
+    prices: list[int] = pydantic.Field(alias="Prices")
+
+
+class WithGeneratedAliases(WithValidator):
+    model_config = pydantic.ConfigDict(alias_generator=str.upper)
+
+
+class WithAliasPath(WithPostInit):
+    prices: list[int] = pydantic.Field(validation_alias=pydantic.AliasPath("cart", "prices"))
+
+
+class WithAliasAndInit(pydantic.BaseModel):
+    prices: list[int] = pydantic.Field(alias="Prices")
+    total: int = 0
+
+    def __init__(self, prices: list[int]) -> None:
+        super().__init__(Prices=prices, total=sum(prices))
+
+
+ALIASED = [WithAlias, WithGeneratedAliases, WithAliasPath, WithAliasAndInit]
+
+
 def with_constructor(after_init: Any) -> type:
     return make_dataclass("Order", [("prices", list[int]), ("total", int, 0)], namespace={"__post_init__": after_init})
 
@@ -79,7 +102,7 @@ def deploy(cluster: Cluster[Any, Any, Any], application: zc.Application) -> None
     cluster.advance_until(lambda: cluster.node().metrics().applied_version == application.version)
 
 
-@pytest.mark.parametrize("order", [WithTotal, WithAttrs, WithConverter, WithValidator, WithPostInit])
+@pytest.mark.parametrize("order", [WithTotal, WithAttrs, WithConverter, WithValidator, WithPostInit, *ALIASED])
 def test_computed_field_is_refused_each_time_and_the_old_release_goes_on(order: type) -> None:
     with Cluster(FIRST) as cluster:
         cluster.propose([1, 2])
