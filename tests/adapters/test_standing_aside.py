@@ -37,7 +37,8 @@ class Members:
 
     def make(self, kind: Callable[..., Any], node_id: int, application: zc.Application, **options: Any) -> Any:
         directory = self._directory / str(node_id)
-        return kind(node_id, self._members, directory, application, config=CONFIG, exit_on_failure=False, **options)
+        options.setdefault("config", CONFIG)
+        return kind(node_id, self._members, directory, application, exit_on_failure=False, **options)
 
     def start(self, node_id: int, application: zc.Application, **options: Any) -> blocking.Node:
         node: blocking.Node = self.make(blocking.Node, node_id, application, **options).start()
@@ -100,6 +101,26 @@ def test_start_returns_although_no_verdict_is_possible(members: Members, monkeyp
     node = members.start(3, BAD)
     assert node.status().stands_aside
     assert node.propose(Add(1), timeout=TIMEOUT) == 2
+
+
+def test_start_returns_although_the_leader_requests_no_digest(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(adapter, "_DIGEST_SECONDS", 0.2)
+    monkeypatch.setattr(adapter, "_VERDICT_SECONDS", 0.2)
+    members.differing().shutdown()
+    members.first.shutdown()
+    members.second.shutdown()
+    for node_id in (1, 2):
+        members.start(node_id, GOOD, wait=False, config=zc.ConsensusConfig(digest_interval=0))
+
+    async def restart() -> None:
+        async with asyncio.timeout(TIMEOUT), members.make(aio.Node, 3, BAD) as node:
+            assert await node.propose(Add(1), timeout=TIMEOUT) == 2
+            with pytest.raises(StandsAside):
+                await node.query(Total())
+
+    asyncio.run(restart())
 
 
 def test_node_whose_main_fails_goes_on_voting_and_stops_once_it_agrees_again(members: Members) -> None:
