@@ -28,7 +28,7 @@ class PageTests(BrowserTestCase):
         """Returns health, verdict and remarks for a cluster in which a majority of each quorum is needed."""
         judged = self.browser.execute_async_script(
             "const [state, done] = arguments; import('/ui/cluster.js').then((each) => done(each.judge(state)))",
-            {"members": members, "quorums": quorums},
+            {"node": 1, "members": members, "quorums": quorums},
         )
         return [judged[key] for key in ("health", "verdict", "remarks")]
 
@@ -57,7 +57,7 @@ class PageTests(BrowserTestCase):
         for members, health, verdict, remarks in (
             ([lead, two, three], "good", "Healthy", []),
             ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
-            ([lead, silent(2), silent(3)], "bad", "No quorum", ["n2 does not respond. The same holds for n3"]),
+            ([lead, silent(2), silent(3)], "bad", "No quorum at n1", ["n2 does not respond. The same holds for n3"]),
             ([member(1), two, three], "warn", "Electing a leader", []),
             ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
@@ -73,15 +73,14 @@ class PageTests(BrowserTestCase):
             self.assertEqual(self.judge(members, *filter(None, [voters])), [health, verdict, remarks])
         for members, remedy in (
             ([lead, two, silent(3)], "zconsensus doctor"),
-            ([lead, silent(2), silent(3)], "start the others"),
+            ([lead, silent(2), silent(3)], "start those that are down"),
             ([member(1), two, three], "wait a few seconds"),
         ):
-            self.assertIn(
-                remedy, self.call("cluster.judge(given[0]).remedy", {"members": members, "quorums": [[1, 2, 3]]})
-            )
+            state = {"node": 1, "members": members, "quorums": [[1, 2, 3]]}
+            self.assertIn(remedy, self.call("cluster.judge(given[0]).remedy", state))
         replacement = [1, 2, 3], [1, 2, 4]
         self.assertEqual(self.judge([lead, two, silent(3), silent(4)], *replacement)[1], "Degraded")
-        self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum")
+        self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum at n1")
 
     def call(self, script: str, *arguments: Any) -> Any:
         """Returns the value of an expression, in which ``cluster`` and ``plots`` are these modules of the page."""

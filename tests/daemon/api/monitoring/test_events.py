@@ -123,6 +123,19 @@ class EventStreamTests(SynchronousTestCase):
             [bool(each["status"]) for each in members], [each["id"] != isolated.node_id for each in members]
         )
 
+    def test_node_that_has_stopped_ends_its_streams_and_reports_no_member_as_silent(self) -> None:
+        watcher = self.watch()
+        self.cluster.run(1.5)
+        self.cluster.stop(self.node.node_id)
+        self.cluster.run(3.0)
+        self.assertTrue(watcher.wire.value().endswith(b"0\r\n\r\n"))
+        silences = [member["silence"] for state in watcher.take("state") for member in state["members"]]
+        self.assertEqual(set(silences), {None})
+
+        self.assertIn(" 503 ", self.watch().head)
+        http: Any = StubTreq(client_resource(self.node, PLAIN, self.cluster.clock))
+        self.assertEqual(self.successResultOf(http.get("http://127.0.0.1/v1/cluster")).code, 503)
+
     def test_member_that_has_lost_its_data_is_flagged(self) -> None:
         """A member with an empty log still responds to polls, but needs an operator's attention."""
         wiped = next(each.node_id for each in self.cluster.followers() if each is not self.node)

@@ -59,7 +59,7 @@ const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 // The next steps that `zconsensus status` gives for what no member can report itself.
 const REMEDIES = {
   silent: "on the machine of a member that does not respond, see its log, and run zconsensus doctor --config FILE",
-  majority: "start the others; if they stop again, their logs say why; only if their data is lost permanently: zconsensus restore",
+  majority: "check the network between the members, and start those that are down; if they stop again, their logs say why; only if their data is lost permanently: zconsensus restore",
   leader: "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs",
 };
 
@@ -110,6 +110,9 @@ function weakest({ members, quorums }, test) {
   return counts.sort((a, b) => a.spare - b.spare)[0];
 }
 
+/** Whether the node that has sent a state belongs to a cluster, and reaches too few of its voters. */
+export const lacksQuorum = (state) => state.quorums.length > 0 && weakest(state, responds).spare < 0;
+
 /** Judge the cluster: returns health (good, warn, bad), a verdict, a summary, remarks on members, and maybe a remedy. */
 export function judge(state) {
   const { members, quorums } = state;
@@ -123,9 +126,11 @@ export function judge(state) {
   }
   const { voters, majority, passed, spare } = weakest(state, responds);
   if (spare < 0) {
-    const summary = `${majority} of ${counted(voters, "voter")} are needed, and ${passed || "none"} ` +
-      `respond${passed === 1 ? "s" : ""}. Writes are refused until more are back.`;
-    return { health: "bad", verdict: "No quorum", summary, remarks, remedy: REMEDIES.majority };
+    // One node cannot tell whether the others are down, or it is cut off from them.
+    const { name } = members.find((each) => each.id === state.node);
+    const summary = `${name} reaches ${passed || "none"} of ${counted(voters, "voter")} and needs ${majority}, ` +
+      "so it refuses writes. If it is only cut off, the others may still have a quorum.";
+    return { health: "bad", verdict: `No quorum at ${name}`, summary, remarks, remedy: REMEDIES.majority };
   }
   if (!leader) {
     const summary = "Writes wait for the next leader.";

@@ -372,6 +372,19 @@ find("more-events").addEventListener("click", () => {
 
 // The stream.
 
+/** Withdraw the verdict, also from the tab's title. It must not outlast what is known. */
+function showUnknown(source, verdict, summary = "") {
+  document.body.dataset.live = "no";
+  write(find("source-text"), source);
+  showHealth({ health: "unknown", verdict, summary, remarks: [] }, find("cluster").textContent);
+}
+
+function refuseToken(reason) {
+  find("token").setAttribute("aria-invalid", true);
+  write(find("login-note"), reason);
+  find("token").select();
+}
+
 const login = follow({
   message(event, data) {
     if (event === "history") {
@@ -405,31 +418,34 @@ const login = follow({
     document.body.dataset.live = "yes";
     write(find("source-text"), `Live from ${address}`);
   },
+  late(address) {
+    showUnknown("Trying to connect", "Reconnecting", `${address} has stopped sending. What this page shows may be out of date.`);
+  },
   lost(reason) {
-    document.body.dataset.live = "no";
-    write(find("source-text"), "Trying to connect");
     const cause = reason ? reason[0].toUpperCase() + reason.slice(1) : "No member responds";
-    const summary = `${cause}. This page reconnects as soon as possible.`;
-    showHealth({ health: "unknown", verdict: "Not connected", summary, remarks: [] }, find("cluster").textContent);
+    showUnknown("Trying to connect", "Not connected", `${cause}. This page reconnects as soon as possible.`);
   },
   paused() {
-    document.body.dataset.live = "no";
-    write(find("source-text"), "Paused");
-    // The tab's title has the verdict, which must not outlast what is known.
-    showHealth({ health: "unknown", verdict: "Paused", summary: "", remarks: [] }, find("cluster").textContent);
+    showUnknown("Paused", "Paused");
   },
   login(refused) {
     find("login").hidden = false;
     find("health").hidden = true;
-    document.body.dataset.live = "no";
-    write(find("source-text"), "Waiting for a token");
-    find("token").setAttribute("aria-invalid", refused);
-    if (refused) write(find("login-note"), "The node does not know this token. Try another one.");
+    showUnknown("Waiting for a token", "Token needed");
+    if (refused) refuseToken("The node does not know this token. Try another one.");
     find("token").select();
   },
 });
 
 find("login").addEventListener("submit", (event) => {
   event.preventDefault();
-  login(find("token").value.trim());
+  const token = find("token").value.trim();
+  // No token has such a character, and the browser would refuse to send some of them.
+  const [foreign] = token.match(/[^ -~]/u) ?? [];
+  if (foreign) {
+    const code = foreign.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
+    refuseToken(`A token cannot contain the character ${foreign} (U+${code}). Paste only the token.`);
+  } else {
+    login(token);
+  }
 });
