@@ -19,7 +19,7 @@ from tests.kits.applications.library import Lend, Return
 from tests.kits.cli import flip, records, segments
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
-from zlayer_consensus.cli._log._replay import _values
+from zlayer_consensus.cli._log._state import _values
 from zlayer_consensus.cli._plain import plain
 from zlayer_consensus.errors import ReplayDiverged, SessionSequenceReused
 from zlayer_consensus.node import CommandApplied, ConsensusNode, OfflineReplica, TimerFired
