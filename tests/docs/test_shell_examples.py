@@ -123,6 +123,25 @@ class DocumentedCommandTests(PagesTestCase):
         meanwhile = {"mkdir -m 700 rescue": damage, "zconsensus status --wait": "start_nodes cluster"}
         self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
+    def test_wrong_write_is_undone_although_the_cluster_has_been_restarted_since(self) -> None:
+        mistake = """
+            export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
+            zconsensus propose Add '{"item": "apple", "count": 7}'
+            zconsensus propose Add '{"item": "apple", "count": -7}'
+            for n in 1 2 3; do ssh root@10.0.0.$n systemctl stop zconsensus; done
+            for n in 1 2 3; do ssh root@10.0.0.$n systemctl start zconsensus; done
+            zconsensus status --wait
+            zconsensus propose Add '{"item": "pear", "count": 2}'
+            zconsensus query Count '{"item": "pear"}' --endpoints 10.0.0.1:8001
+            unset ZCONSENSUS_CONFIG
+        """
+        index = "zconsensus log replay rescue/log.backup --application stock_v2:application | awk '/=-7/ {print $1}'"
+        meanwhile = {
+            "zconsensus log replay rescue/log.backup --application stock_v2:application \\": f"wrong=$({index})",
+            "zconsensus status --wait": "start_nodes cluster",
+        }
+        self.follow("undo", before=f"{CLUSTER}{mistake}", meanwhile=meanwhile)
+
     def test_http_requests_get_the_documented_responses(self) -> None:
         self.follow("http-api", before=f"{STOCK}; {plain_nodes('stock_v2:application')}")
 

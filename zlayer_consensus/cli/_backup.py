@@ -22,7 +22,16 @@ from twisted.internet.defer import Deferred
 from .._util.sync import sync_directory_of, sync_file
 from ..errors import DeadlineExceeded, ExitCode, NoLog, NotLeader, StorageError
 from ..node import application_of, decode_members, shapes_in
-from ..storage import BACKUP_MAGIC, BackupFile, DirectoryBackup, DirectorySummary, Layout
+from ..storage import (
+    BACKUP_MAGIC,
+    BackupFile,
+    DirectoryBackup,
+    DirectorySummary,
+    Identity,
+    Layout,
+    history_backup,
+    open_directory_history,
+)
 from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
 from ._files import open_regular, standard_input, standard_output
@@ -132,9 +141,23 @@ def back_up_directory(directory: DataDirectory, write: Callable[[bytes], object]
     _require_stores(directory)
     with kept_stopped(directory.path):
         backup = DirectoryBackup(directory.files, directory.path, directory.snapshots)
-        origin = backup.identity.origin
-        for data in backup.contents(decode_members(origin)[0] if origin else ""):
+        for data in backup.contents(_cluster_name(backup.identity)):
             write(data)
+
+
+def _back_up_history(directory: DataDirectory, first: int, write: _Write) -> None:
+    """Make a backup of a data directory that has the entries from ``first`` on. Its node may be running.
+
+    :raises ConsensusError: see :func:`open_history`.
+    """
+    directory.require()
+    with open_directory_history(directory.path, [first], directory.snapshots) as history:
+        for data in history_backup(history, _cluster_name(history.identity)):
+            write(data)
+
+
+def _cluster_name(identity: Identity) -> str:
+    return decode_members(identity.origin)[0] if identity.origin else ""
 
 
 def _received(source: Callable[[_Write], None], target: BinaryIO, out: Output) -> BackupFile:
@@ -304,6 +327,13 @@ def left_out(directory: DirectorySummary) -> str:
     help="Save the state of one member, without asking the leader. The newest writes may be missing.",
 )
 @click.option("--directory", type=DIRECTORY, metavar="DIR", help="Save the data directory of a stopped node.")
+@click.option(
+    "--from",
+    "first",
+    type=click.IntRange(1),
+    metavar="INDEX",
+    help="With --directory, keep the log from this entry on, for restore --before. The node may be running.",
+)
 @SNAPSHOTS
 @click.option("--verify", is_flag=True, help="Verify FILE and describe it, instead of taking a backup.")
 @cluster_command
@@ -315,6 +345,7 @@ def backup_command(
     path: str,
     stale: bool,
     directory: str | None,
+    first: int | None,
     snapshots: str | None,
     verify: bool,
 ) -> None:
@@ -324,10 +355,10 @@ def backup_command(
     a majority is lost, there is no leader; --stale then saves the state of one member.
 
     --directory saves what is intact in the data of a stopped node, and changes nothing there. It reports what it had to
-    leave out.
+    leave out. With --from, it goes back to an earlier entry, as zconsensus log replay does, and needs intact data.
 
-    Exit codes: 0 complete, 1 DIR has no log, 4 the node of DIR is running or has its data elsewhere, 5 FILE is damaged
-    or nothing in DIR is intact, 14 the cluster does not respond or refuses.
+    Exit codes: 0 complete, 1 DIR has no log, 2 --from is out of reach, 4 the node of DIR is running or has its data
+    elsewhere, 5 FILE is damaged or too little in DIR is intact, 14 the cluster does not respond or refuses.
     """
     if verify + stale + (directory is not None) > 1:
         raise click.UsageError("--stale, --directory and --verify cannot be combined")
@@ -337,8 +368,16 @@ def backup_command(
         raise click.UsageError(f"{path} is in the data directory; choose another place")
     if directory is None and snapshots is not None:
         raise click.UsageError("--snapshots needs --directory")
+    if directory is None and first is not None:
+        raise click.UsageError("--from needs --directory")
+
     found = None if directory is None else DataDirectory(directory, snapshots)
-    source = partial(_from_cluster, remote, stale, out) if found is None else partial(back_up_directory, found)
+    if found is None:
+        source = partial(_from_cluster, remote, stale, out)
+    elif first is None:
+        source = partial(back_up_directory, found)
+    else:
+        source = partial(_back_up_history, found, first)
     # If the backup goes to standard output, messages go to standard error.
     code = take(source, path, out.on(sys.stderr) if path == "-" else out)
     if found is not None and not found.has_log:
