@@ -213,7 +213,11 @@ class OptionsTests(SynchronousTestCase):
         def broken(node: Any) -> Any:
             raise KeyError("page")
 
+        def exits(node: Any) -> Any:
+            sys.exit()
+
         for pages, problem in (
+            (exits, 'exits": fails with SystemExit'),
             (klein, 'klein": must return a web resource, not a Klein: return its resource()'),
             (broken, "broken\": fails with KeyError: 'page'"),
         ):
@@ -222,7 +226,7 @@ class OptionsTests(SynchronousTestCase):
             error = self.assertRaises(ConfigFileError, application_resource, application, None, "node.toml")
             self.assertIn("node.toml: application.resource = ", str(error))
             self.assertIn(problem, str(error))
-        self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
+        self.assertEqual(len(self.flushLoggedErrors(KeyError, SystemExit)), 2)
 
     def test_wrong_usage_exits_with_a_one_line_error(self) -> None:
         path = self.write(CONFIG.replace("id = 1\n", "id = 0\n"))
