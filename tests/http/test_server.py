@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet import tcp
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.testing import MemoryReactor, StringTransport
@@ -20,6 +20,7 @@ from twisted.protocols.basic import FileSender
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Request
+from twisted.web.test.requesthelper import DummyRequest
 
 from tests.kits.web.site import ClosingTransport, Echo, SiteTestCase
 from zlayer_consensus._http import Head, HttpRefusal, HttpResponse, Route, SiteLimits, _server, limited_site
@@ -865,6 +866,75 @@ class HalfCloseStreamTests(HalfCloseTestCase):
         self.assertIn(b"3\r\nall\r\n0\r\n\r\n", self.wire.value())
         self.clock.advance(0)
         self.assert_closed()
+
+
+class HalfCloseSlotTests(HalfCloseTestCase):
+    """The requests of clients that have hung up cannot lock others out."""
+
+    limits: ClassVar[dict[str, Any]] = {"connections": 10, "reserved": 8}
+
+    def wait(self) -> Any:
+        self.wire, self.channel = self.connect()
+        self.send(b"GET /wait HTTP/1.1", b"Host: x")
+        self.turns()
+        return self.wire
+
+    def test_oldest_half_closed_request_gives_its_slot_to_a_new_one(self) -> None:
+        first = self.wait()
+        self.half_close()
+        second = self.wait()
+        self.half_close()
+        third = self.wait()
+        self.assertEqual([each.disconnecting for each in (first, second, third)], [True, False, False])
+        self.assertEqual(third.value(), b"")
+
+        self.wait()
+        self.assertEqual([each.disconnecting for each in (second, third)], [True, False])
+        self.wait()
+        self.assertEqual(self.status(), 503)
+
+    def test_half_closed_request_that_has_ended_has_no_slot_to_give(self) -> None:
+        self.wait()
+        self.half_close()
+        self.finish()
+        self.assertEqual([self.wait().value() for _ in range(2)], [b"", b""])
+        self.wait()
+        self.assertEqual(self.status(), 503)
+
+
+class WithoutBodyTests(SiteTestCase):
+    """A response with 204 or 304 ends with its head, whatever its route has returned."""
+
+    def assert_only_head(self, status: int) -> None:
+        head, _, body = self.wire.value().partition(b"\r\n\r\n")
+        self.assertTrue(head.startswith(b"HTTP/1.1 %d" % status), head)
+        self.assertNotRegex(head.lower(), b"content-length|transfer-encoding")
+        self.assertEqual(body, b"")
+        self.wire.clear()
+
+    def test_response_of_a_route(self) -> None:
+        for status in (204, 304):
+            response = succeed(HttpResponse.of_json(None, status))
+            self.site.route = lambda _head, response=response: Route(serve=lambda _body: response)  # type: ignore[misc]
+            self.send(b"GET / HTTP/1.1", b"Host: x")
+            self.turns()
+            self.assert_only_head(status)
+
+    def test_response_of_a_resource(self) -> None:
+        for status in (204, 304):
+            self.send(b"GET /wait HTTP/1.1", b"Host: x")
+            self.turns()
+            request = self.echo.waiting.pop()
+            request.setResponseCode(status)
+            request.setHeader(b"Content-Length", b"4")
+            request.write(b"null")
+            request.finish()
+            self.assert_only_head(status)
+
+    def test_response_in_the_site_of_another_program(self) -> None:
+        request: Any = DummyRequest([])
+        self.assertEqual(HttpResponse.of_json(None, 204).set_up(request), b"")
+        self.assertFalse(request.responseHeaders.hasHeader(b"content-length"))
 
 
 class SmugglingTests(SiteTestCase):

@@ -10,7 +10,7 @@ whenever it buffers bytes for a connection. Every protocol keeps to the same rul
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
@@ -228,6 +228,8 @@ class Admission:
         self._used = dict.fromkeys(slots, 0)
         self._clients = {kind: Counter[str]() for kind in slots}
         """How many slots each client has."""
+        self._offers: dict[RequestKind, dict[Callable[[], object], None]] = defaultdict(dict)
+        """The functions of :meth:`offer_slot`, oldest first."""
         self._shortage = (float("-inf"), "")
         """When a request last found no slot, and who had them."""
         # The sizes of the small and of the large holders, oldest first.
@@ -267,9 +269,23 @@ class Admission:
         finally:
             self._release_slot(kind, client)
 
+    def offer_slot(self, kind: RequestKind, abort: Callable[[], object]) -> None:
+        """Have a request give way to the next one that finds no free slot.
+
+        :param abort: ends the request, and calls :meth:`withdraw_offer` and :meth:`leave` before it returns.
+        """
+        self._offers[kind][abort] = None
+
+    def withdraw_offer(self, kind: RequestKind, abort: Callable[[], object]) -> None:
+        """Undo :meth:`offer_slot`, if that was called."""
+        self._offers[kind].pop(abort, None)
+
     def _take(self, kind: RequestKind, client: str) -> None:
         if kind not in self._limits:
             return
+        if self._offers[kind] and not self.free_slots(kind):
+            abort_oldest = next(iter(self._offers[kind]))
+            abort_oldest()
         if not self.free_slots(kind):
             self.refused += 1
             self._shortage = self.budget.clock.seconds(), f"it was serving {self.usage(kind)}"

@@ -13,7 +13,7 @@ from twisted.web.http_headers import Headers
 from twisted.web.resource import Resource
 from twisted.web.server import Request
 
-from ._headers import BROWSER_HEADERS, Head, header_lines
+from ._headers import BROWSER_HEADERS, WITHOUT_BODY, Head, header_lines
 from ._site import LimitedSite
 
 _log = Logger()
@@ -114,7 +114,11 @@ class Channel:
 
     def writeHeaders(self, _version: bytes, code: bytes, reason: bytes, headers: Headers) -> None:
         """Start the response."""
-        is_stream = not headers.hasHeader(b"content-length")
+        if int(code) in WITHOUT_BODY:  # twisted.web drops the body, but not its length
+            headers.removeHeader(b"content-length")
+            is_stream = False
+        else:
+            is_stream = not headers.hasHeader(b"content-length")
         self.connection.start_response(int(code), reason, header_lines(headers), is_stream=is_stream)
 
     def write(self, data: bytes) -> None:

@@ -12,6 +12,8 @@ from twisted.web.resource import Resource
 
 BROWSER_HEADERS: Final = {b"X-Content-Type-Options": b"nosniff", b"Cross-Origin-Resource-Policy": b"same-origin"}
 """Sent with every response. Otherwise a foreign web page could load one as a script or an image, and learn about it."""
+WITHOUT_BODY: Final = (204, 304)
+"""A response with such a status ends with its head. A client would take a body for the start of the next response."""
 
 
 class Head(NamedTuple):
@@ -84,7 +86,10 @@ class HttpResponse(NamedTuple):
     def of(
         cls, body: bytes, content_type: str, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> HttpResponse:
-        """Return a response with a body. Proxies and browsers do not cache it, unless ``headers`` says otherwise."""
+        """Return a response with a body. Proxies and browsers do not cache it, unless ``headers`` says otherwise.
+
+        With the status 204 or 304, the body is not sent.
+        """
         if not isinstance(body, bytes):
             raise TypeError(f"the body must be bytes, not {type(body).__qualname__}")
         lines = Headers({"Content-Type": [content_type], "Cache-Control": ["no-store"]})
@@ -108,13 +113,14 @@ class HttpResponse(NamedTuple):
         :meta private:
         """
         request.setResponseCode(self.status)
-        # Without a length the response is sent in chunks, which is slower on both sides.
-        request.setHeader(b"Content-Length", b"%d" % len(self.body))
+        if self.status not in WITHOUT_BODY:
+            # Without a length the response is sent in chunks, which is slower on both sides.
+            request.setHeader(b"Content-Length", b"%d" % len(self.body))
         for line in self.headers.splitlines():
             name, _, value = line.partition(b": ")
             request.setHeader(name, value)
 
-        if request.method == b"HEAD":
+        if request.method == b"HEAD" or self.status in WITHOUT_BODY:
             return b""
         return self.body
 
