@@ -4,7 +4,7 @@
 #   docker compose exec node-1 zconsensus bootstrap --config /etc/zconsensus/node.toml
 x-node: &node
   image: stock # built on the image of Containerfile, with your application
-  restart: on-failure
+  restart: unless-stopped # with on-failure, the nodes would stay down after Docker or its machine has restarted
   stop_grace_period: 60s
   read_only: true
   tmpfs: [/tmp]

@@ -123,15 +123,38 @@ class AlertRuleTests(SynchronousTestCase):
             }
             for alert, (inputs, silent, firing) in CASES.items()
         ]
+        self.run_promtool(tests)
+
+    def assert_firing(self, inputs: dict[str, str], minute: int, *alerts: str) -> None:
+        """Assert that exactly these alerts fire at a minute, each once."""
+        expected = {
+            "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+            "eval_time": f"{minute}m",
+            "exp_samples": [{"labels": f'{{alertname="{each}"}}', "value": 1} for each in alerts],
+        }
+        input_series = [{"series": series(name), "values": values} for name, values in inputs.items()]
+        self.run_promtool([{"interval": "1m", "input_series": input_series, "promql_expr_test": [expected]}])
+
+    @pytest.mark.slow
+    def test_alert_fires_when_all_targets_are_gone(self) -> None:
+        self.assert_firing({"up": "1x10 stale", "zconsensus_ready": "1x10 stale"}, 40, "ZconsensusNoQuorum")
+
+    @pytest.mark.slow
+    def test_one_disk_fires_one_alert(self) -> None:
+        sizes = {"zconsensus_disk_free_bytes": "9x40", "zconsensus_disk_needed_bytes": "10x40"}
+        for kind, alert in (("disk_low", "ZconsensusDiskNearlyFull"), ("disk_full", "ZconsensusDiskFull")):
+            problem = f'zconsensus_problem{{kind="{kind}", severity="warning"}}'
+            self.assert_firing({**sizes, problem: "1x40"}, 30, alert)
+
+    def run_promtool(self, tests: list[dict[str, Any]]) -> None:
+        if MISSING:
+            self.skipTest(MISSING)
         path = Path(self.mktemp())
         # JSON is YAML, too.
         document = {"rule_files": [str(DEPLOY / "alerts.yml")], "evaluation_interval": "15s", "tests": tests}
         path.write_text(json.dumps(document), encoding="utf-8")
         found = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, check=False)
         self.assertEqual(found.returncode, 0, found.stdout + found.stderr)
-
-    if MISSING:
-        test_each_alert_fires_only_after_its_waiting_period.skip = MISSING  # type: ignore[attr-defined]
 
 
 class DashboardTests(SynchronousTestCase):
