@@ -20,6 +20,7 @@ from ..raft import DEFAULT_QUOTA, ConsensusConfig
 _SECTOR = 512
 _PORT_OF_ENDPOINT = re.compile(r"tcp6?:(?:port=)?(-?[0-9]+)(?::|$)")
 _PLAIN_ENDPOINT = re.compile(r"(?:haproxy:)*(?:tcp6?|unix|systemd)(?::|$)")
+_SYSTEMD_ENDPOINT = re.compile(r"(?:haproxy:)*systemd:")
 _ENDPOINT = 'a Twisted endpoint, such as "tcp:7001:interface=127.0.0.1"'
 _DOTTED = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*:[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _MEMBER = '{id = 1, peer = "host:port", client = "host:port"}'
@@ -82,6 +83,8 @@ def _endpoint_rule(listener: str, value: str) -> str | None:
     try:
         serverFromString(None, value)
     except Exception as error:
+        if isinstance(error, LookupError) and _SYSTEMD_ENDPOINT.match(value):
+            return None  # only the node gets the socket, but tools read its file, too
         # Parsers of endpoints, some by third parties, may raise any error.
         reason = f"{error.strerror}: {error.filename}" if isinstance(error, OSError) else str(error)
         return f"must be {_ENDPOINT} ({reason})"

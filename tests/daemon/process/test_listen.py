@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from zlayer_consensus.daemon._process import _listen
 from zlayer_consensus.daemon._process._listen import listen, remove_stale_pid_file
+from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.storage import IFileLock, RealFileSystem
 
 
@@ -38,6 +39,15 @@ class Echo(Protocol):
         assert self.transport is not None
         self.transport.write(data)
         self.transport.loseConnection()
+
+
+class SystemdTests(SynchronousTestCase):
+    def test_socket_that_systemd_has_not_passed_is_named(self) -> None:
+        for endpoint in ("systemd:domain=INET:name=client", "systemd:domain=INET:index=9"):
+            listener = _listen.SiteListener(Clock(), "listen.client", endpoint, mock.Mock(), None)
+            message = str(self.assertRaises(AddressInUse, listener.listen))
+            self.assertIn(endpoint, message)
+            self.assertIn("systemd has passed no such socket", message)
 
 
 class AcceptingTests(TestCase):
