@@ -105,6 +105,12 @@ class BackupCommandTests(CliTestCase):
         self.assertIn(b"standard output is a terminal", shown.stderr)
         self.assertEqual([], StubHandler.paths)
 
+    def test_control_characters_of_the_path_are_escaped(self) -> None:
+        self.path = self.root / "a\x07b"
+        self.assertIn("a\\x07b", self.back_up().stdout)
+        self.path.write_bytes(self.good[:-1])
+        self.assertNotIn("\x07", self.run_program("backup", "--verify", self.path, exit_code=5).output)
+
     def test_verify_reads_a_backup_from_standard_input(self) -> None:
         for data, exit_code, text in ((self.good, 0, "whole"), (self.good[:-1], 5, "ends too early")):
             found = self.run_program("backup", "--verify", "-", input=data, exit_code=exit_code)

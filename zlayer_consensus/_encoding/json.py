@@ -1,9 +1,13 @@
-"""Strict numbers for JSON that comes from clients."""
+"""Strict parsing of JSON that comes from clients."""
 
 from __future__ import annotations
 
+import json
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn, Self
+
+from .._util.text import NotUtf8, decode_text
 
 _MAX_DIGITS: Final = 40
 
@@ -41,3 +45,30 @@ class WrittenFloat(float):
 
 EXACT_NUMBERS: Final[Mapping[str, Any]] = {**STRICT_NUMBERS, "parse_float": WrittenFloat}
 """The same, for JSON that a codec's ``from_json`` converts."""
+
+
+def parse_json(data: bytes, numbers: Mapping[str, Any]) -> Any:
+    """Return the value of a whole text in JSON. No object may have a name twice, since parsers differ in which counts.
+
+    :param numbers: :data:`STRICT_NUMBERS` or :data:`EXACT_NUMBERS`.
+    :raises ValueError: with the reason, as a clause.
+    """
+    try:
+        return json.loads(decode_text(data), object_pairs_hook=_without_repeated_names, **numbers)
+    except NotUtf8 as error:
+        raise ValueError(f"it {error}") from None
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+
+
+def _without_repeated_names(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    value = dict(pairs)
+    if len(value) != len(pairs):
+        [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
+        raise ValueError(f"an object has the same name twice: {name[:80]!r}")
+    return value
+
+
+def named_call(name: str, arguments: bytes) -> bytes:
+    """Return a call as ``{"NAME": ARGUMENTS}``. :func:`parse_json` must have accepted the arguments by themselves."""
+    return f"{{{json.dumps(name)}: {decode_text(arguments)}}}".encode()

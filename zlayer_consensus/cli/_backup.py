@@ -249,7 +249,7 @@ def check(path: str, out: Output) -> ExitCode:
         try:
             backup = verified(file, path, out)
         except CommandFailed as error:
-            out.put("backup", {"file": path, "verdict": "rot", "problem": str(error)}, out.bad(str(error)))
+            out.put("backup", {"file": path, "verdict": "rot", "problem": str(error)}, out.bad(printable(str(error))))
             return ExitCode.DATA_DAMAGED
     _show(backup, path, out)
     return ExitCode.OK
@@ -263,9 +263,9 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
     is_damaged = header.directory is not None and header.directory.damage
     verdict = out.warning("from a damaged directory") if is_damaged else out.good("whole")
     lines = [
-        f"{out.heading('backup')}  {path}: {backup.size:,} bytes, {verdict}",
+        f"{out.heading('backup')}  {printable(path)}: {backup.size:,} bytes, {verdict}",
         f"  cluster      {header.cluster_id.hex()}" + (f", {header.cluster_name!r}" if header.cluster_name else ""),
-        f"  application  {application_of(end.membership) or 'unknown'}{version}",
+        f"  application  {printable(application_of(end.membership) or 'unknown')}{version}",
         f"  state        as of entry {end.last.index} (term {end.last.term}), {at_time(end.time_ms)}",
         f"  members      {describe_membership(end.membership)}",
     ]

@@ -11,6 +11,7 @@ import click
 from .._util.addresses import address_rule, name_rule
 from ..tls import CertificateAuthority
 from ._options import DIRECTORY
+from ._output import printable
 
 
 @click.command("certs")
@@ -78,11 +79,11 @@ def certs_command(
     lifetime = timedelta(days=days)
     replaced = authority.revoke(revoke, lifetime) if revoke else []
     for folder in dict.fromkeys([*replaced, *authority.issue(members, clients, lifetime)]):
-        click.echo(folder)
+        click.echo(printable(folder))
     if revoke:
         click.echo(
-            f"note: the revocation takes effect when every node has crl.pem from its folder in {directory}. Nodes and "
-            "clients that should keep working need their new key.pem and certificate.pem first",
+            f"note: the revocation takes effect when every node has crl.pem from its folder in {printable(directory)}. "
+            "Nodes and clients that should keep working need their new key.pem and certificate.pem first",
             err=True,
         )
 

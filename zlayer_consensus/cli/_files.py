@@ -8,6 +8,7 @@ import sys
 from typing import BinaryIO
 
 from .._util.sync import replace_file
+from .._util.text import NotUtf8, decode_text
 from ..errors import ExitCode
 from ._exit import CommandFailed
 
@@ -35,6 +36,19 @@ def standard_input() -> BinaryIO:
     if sys.stdin is None or sys.stdin.isatty():
         raise CommandFailed("nothing is piped into standard input", ExitCode.CONFIGURATION)
     return sys.stdin.buffer
+
+
+def read_standard_input() -> str:
+    """Return the text on standard input, which may also be typed.
+
+    :raises CommandFailed: if it is closed, or is not UTF-8.
+    """
+    if sys.stdin is None:
+        raise CommandFailed("standard input is closed", ExitCode.CONFIGURATION)
+    try:
+        return decode_text(sys.stdin.buffer.read())
+    except NotUtf8 as error:
+        raise CommandFailed(f"standard input {error}", ExitCode.CONFIGURATION) from None
 
 
 def standard_output() -> BinaryIO:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from .._config.tables import application_rule
+from .._config.tables import application_rule, text_rule
 from .._plugins import application_choices
 from ._certs import check_name
 from ._templates import (
@@ -36,6 +36,8 @@ def _clients(_ctx: click.Context, _param: click.Parameter, given: Sequence[str])
                 raise click.BadParameter(f"{right!r} is not read, write, read=PREFIX, write=PREFIX or administer")
             if equals and not prefix:  # as from a shell variable that is not set
                 raise click.BadParameter(f"{right!r} of {name} has no prefix; for all keys, write {kind} alone")
+            if prefix and text_rule(prefix):
+                raise click.BadParameter(f"{right!r} of {name} has bytes that are not text; write each as %XX")
             prefixes[kind].append(prefix)
         clients.append(Client(name, prefixes["read"], prefixes["write"], bool(prefixes["administer"])))
     return clients

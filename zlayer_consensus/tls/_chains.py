@@ -12,9 +12,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import SSL, crypto
 
-from ..errors import ConfigError
 from ._connection import HandshakeFailed, tls_reason
-from ._files import read_file
+from ._files import not_pem, read_file
 from ._identity import describe
 
 _NO_CHECK_TIME: Final = 0x200000
@@ -40,10 +39,11 @@ def read_certificates(field: str, path: str) -> list[x509.Certificate]:
     :param field: the setting that names the file, for errors.
     :raises ConfigError: if there is none.
     """
+    data = read_file(field, path)
     try:
-        return x509.load_pem_x509_certificates(read_file(field, path))
+        return x509.load_pem_x509_certificates(data)
     except (ValueError, x509.InvalidVersion):
-        raise ConfigError(field, path, "has no certificate in PEM format") from None
+        raise not_pem(field, path, data, "has no certificate in PEM format") from None
 
 
 def trust(store: crypto.X509Store | None, authorities: Iterable[x509.Certificate]) -> None:

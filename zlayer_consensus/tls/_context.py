@@ -3,21 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from ipaddress import ip_address
 from typing import Any, Final
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from OpenSSL import SSL, crypto
-from service_identity import CertificateError, VerificationError
-from service_identity.cryptography import verify_certificate_hostname, verify_certificate_ip_address
+from service_identity import CertificateError
+from service_identity.hazmat import DNS_ID, DNSPattern
 from twisted.internet.abstract import isIPAddress, isIPv6Address
 
 from ..errors import ConfigError
 from ._chains import refusal
 from ._connection import HandshakeFailed, TlsConnection, tls_reason
-from ._files import read_secret
-from ._identity import member_of
+from ._files import not_pem, read_secret
+from ._identity import alternative_names, member_of
 from ._revocation import Revocations
 
 Certificates = Sequence[x509.Certificate]
@@ -64,7 +65,7 @@ def read_private_key(path: str, certificate: x509.Certificate, certificate_path:
     except TypeError:
         raise ConfigError("key", path, "has a passphrase, for which nobody can be asked") from None
     except Exception:  # cryptography raises various errors here, whose texts may quote the file
-        raise ConfigError("key", path, "is not a private key in PEM format") from None
+        raise not_pem("key", path, data, "is not a private key in PEM format") from None
     try:
         fits = key.public_key() == certificate.public_key()
     except (ValueError, UnsupportedAlgorithm):
@@ -98,15 +99,22 @@ def verify_certificate(
 
 
 def is_valid_for(certificate: x509.Certificate, host: str) -> bool:
-    """Return whether a certificate is valid for a server with this host name or IP address."""
+    """Return whether a certificate is valid for a server with this host name or IP address.
+
+    Each name counts by itself. The functions of ``service_identity.cryptography`` fail if they cannot read any one name
+    of a certificate, such as a URN.
+    """
+    names = alternative_names(certificate)
+    if is_ip_address(host):
+        return ip_address(host) in names.get_values_for_type(x509.IPAddress)
+    return any(_matches(pattern, host) for pattern in names.get_values_for_type(x509.DNSName))
+
+
+def _matches(pattern: str, host: str) -> bool:
     try:
-        if is_ip_address(host):
-            verify_certificate_ip_address(certificate, host)
-        else:
-            verify_certificate_hostname(certificate, host)
-    except (VerificationError, CertificateError):
+        return DNS_ID(host).verify(DNSPattern.from_bytes(pattern.encode()))
+    except CertificateError:  # a wildcard that is too wide, for example, is valid for no host
         return False
-    return True
 
 
 def is_ip_address(host: str) -> bool:

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Iterable
 from typing import Final, Generic, TypeVar
 
+from .._util.text import NotUtf8, decode_text
 from .._util.variables import names_variable, read_variable
 from ..errors import ConfigError
 
@@ -34,6 +35,15 @@ def read_secret(field: str, path: str) -> bytes:
     if mode & _OTHERS_MAY_ACCESS:
         raise ConfigError(field, path, "is accessible to every user of this machine; run chmod o= on it")
     return data
+
+
+def not_pem(field: str, path: str, data: bytes, rule: str) -> ConfigError:
+    """Return the error for a file that is not the PEM that it should be. If it is not even text, the error says so."""
+    try:
+        decode_text(data)
+    except NotUtf8 as error:
+        rule = f"{rule}; it {error}"
+    return ConfigError(field, path, rule)
 
 
 def check_path(field: str, path: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from .._util.text import NotUtf8, decode_text
 from ..errors import ConfigError
 from ._files import read_secret
 
@@ -18,7 +19,12 @@ def read_tokens(field: str, path: str) -> list[bytes]:
     :param field: the setting that names the file, for errors.
     :raises ConfigError: if the file cannot be used. No error quotes its content.
     """
-    tokens = read_secret(field, path).split()
+    try:
+        text = decode_text(read_secret(field, path))
+    except NotUtf8 as error:
+        raise ConfigError(field, path, str(error)) from None
+
+    tokens = text.encode().split()
     if len(tokens) > 2 or not all(map(_TOKEN.fullmatch, tokens)):
         rule = "must have one or two lines, each with a token of 16 to 256 letters, digits or -._~+/"
         raise ConfigError(field, path, rule)

@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import json
+import os
+import select
+import subprocess
+import sys
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any
+
+import pytest
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
@@ -58,3 +64,31 @@ class CallTests(CliTestCase):
         ):
             self.assertIn(text, self.run_program(*arguments, exit_code=exit_code, **options).stderr)
         self.flushLoggedErrors(IndexError)
+
+    def test_standard_input_is_utf_8_with_or_without_a_byte_order_mark(self) -> None:
+        options: Any = {"env": {"ZCONSENSUS_ENDPOINTS": self.enterContext(served(PAYMENTS))}}
+        text = '{\r\n  "amount": "1"\r\n}\r\n'
+        for data, message in (
+            (text.encode("utf-16"), "standard input is not UTF-8"),
+            (b'{"amount": "1", "amount": "2"}', "twice: 'amount'"),
+            (b'\xef\xbb\xbf{"amount": }', "line 1 column 12"),
+        ):
+            self.assertIn(message, self.run_program("propose", "Pay", "-", input=data, exit_code=2, **options).stderr)
+        found = self.run_program("propose", "Pay", "-", input=text.encode("utf-8-sig"), **options)
+        self.assertEqual(found.stdout, "1\n")
+
+    @pytest.mark.slow
+    def test_watch_passes_each_result_into_a_pipe_at_once(self) -> None:
+        environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
+        environment["ZCONSENSUS_ENDPOINTS"] = self.enterContext(served(PAYMENTS))
+        self.run_program("propose", "Pay", '{"amount": "1"}', env=environment)
+        for arguments in (["query", "Payment", '{"position": 0}'], ["status"]):
+            command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments, "--watch"]
+            with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as process:
+                try:
+                    assert process.stdout is not None
+                    self.assertTrue(select.select([process.stdout], [], [], 60)[0], arguments)
+                    # A buffer that has filled up would arrive, too, but with many results.
+                    self.assertTrue(0 < len(os.read(process.stdout.fileno(), 1 << 16)) < 4096, arguments)
+                finally:
+                    process.kill()

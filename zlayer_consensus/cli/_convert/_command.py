@@ -28,7 +28,7 @@ from .._exit import CommandFailed
 from .._files import open_regular
 from .._log._directory import DataDirectory
 from .._options import DIRECTORY, NEW_FILE, common_options
-from .._output import Output
+from .._output import Output, printable
 from .._plugin import Importer, cli_plugins, importer_for
 from .._verified import verified
 from ._early import read_early_backup, read_early_directory
@@ -158,4 +158,5 @@ def convert_command(source: str, path: str, name: str, out: Output) -> None:
 
     for warning in converter.warnings:
         out.note(warning)
-    out.put("converted", {"file": path, "warnings": converter.warnings}, f"{path} is ready for zconsensus restore")
+    text = f"{printable(path)} is ready for zconsensus restore"
+    out.put("converted", {"file": path, "warnings": converter.warnings}, text)

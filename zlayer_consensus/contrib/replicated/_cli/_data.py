@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import sys
 from typing import Any, Literal, NotRequired, TypedDict
 
 import click
 import msgspec
 
-from ...._seam import Output, Remote, amount, cluster_command, duration, printable, size
+from ...._seam import Output, Remote, amount, cluster_command, duration, printable, read_standard_input, size
 from ....client import JsonClient
 
 _DONE = {"cancel": "is cancelled", "run": "is due now", "reset": "counts as having run just now"}
@@ -138,7 +137,7 @@ def sql_command(remote: Remote, out: Output, statements: str, write: bool) -> No
 
     Exit codes: 0 done, 14 the cluster does not respond, 19 the SQL was refused, and has changed nothing.
     """
-    body = {"sql": sys.stdin.read() if statements == "-" else statements, "write": write}
+    body = {"sql": read_standard_input() if statements == "-" else statements, "write": write}
     found = remote.ask(lambda client: client.post("/v1/sql", body, _SqlResult, is_repeatable=not write))
     out.put("sql_result", msgspec.structs.asdict(found))
     if found.columns:
