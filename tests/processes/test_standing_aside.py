@@ -157,6 +157,16 @@ class StandingAsideTests(ProcessesTestCase):
         await self.restart(3, "GOOD")
         await self.assert_all_have(5)
 
+    async def test_backup_of_its_directory_says_that_it_differs(self) -> None:
+        await self.deploy_bad_release(3)
+        await self.wait_for_alarm(aside=3)
+        for node_id in (3, 2):
+            await self.stop(node_id)
+            directory = Path(self.cluster.nodes[node_id].directory)
+            done = await self.command("backup", "--directory", str(directory / "data"), str(directory / "backup"))
+            self.assertEqual(done.returncode, 0, done.stderr)
+            self.assertEqual("its state differs from that of a majority" in done.stderr, node_id == 3)
+
     async def test_live_query_of_a_client_moves_to_another_member(self) -> None:
         await self.deploy_bad_release(3, amount=0)
         await self.client.transfer_leadership(1)

@@ -21,7 +21,7 @@ from twisted.internet.defer import Deferred
 
 from .._util.sync import sync_directory_of, sync_file
 from ..errors import DeadlineExceeded, ExitCode, NoLog, NotLeader, StorageError
-from ..node import application_of, decode_members, shapes_in
+from ..node import application_of, decode_members, recorded_difference, shapes_in
 from ..storage import (
     BACKUP_MAGIC,
     BackupFile,
@@ -31,6 +31,7 @@ from ..storage import (
     Layout,
     history_backup,
     open_directory_history,
+    read_run_ids,
 )
 from ._cluster._remote import Remote, cluster_command
 from ._exit import CommandFailed
@@ -143,6 +144,17 @@ def back_up_directory(directory: DataDirectory, write: Callable[[bytes], object]
         backup = DirectoryBackup(directory.files, directory.path, directory.snapshots)
         for data in backup.contents(_cluster_name(backup.identity)):
             write(data)
+
+
+def _note_difference(directory: DataDirectory, out: Output) -> None:
+    """Say so if the node of a directory stands aside. Its data may still be right, or all that is left."""
+    with suppress(StorageError):  # a damaged directory is saved, too
+        index = recorded_difference(read_run_ids(directory.files, directory.path).known_run_ids)
+        if index:
+            out.note(
+                f"this node has found that its state differs from that of a majority after entry {index}, so its "
+                "snapshot may be wrong. Restore this backup only if the node is right, or you have no other"
+            )
 
 
 def _back_up_history(directory: DataDirectory, first: int, write: _Write) -> None:
@@ -380,6 +392,8 @@ def backup_command(
         source = partial(_back_up_history, found, first)
     # If the backup goes to standard output, messages go to standard error.
     code = take(source, path, out.on(sys.stderr) if path == "-" else out)
+    if found is not None:
+        _note_difference(found, out)
     if found is not None and not found.has_log:
         out.note(f"the backup has only a snapshot, and lacks every later write; {found.ask_for_log}")
         code = ExitCode.HARMLESS
