@@ -13,9 +13,39 @@ from tests.kits.examples import example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.simulated_nodes.real_files import LibraryTestCase
-from zlayer_consensus import TimerFired
-from zlayer_consensus.errors import ConversionError
+from zlayer_consensus import DomainError, TimerFired
+from zlayer_consensus.errors import CommandRefused, ConversionError
 from zlayer_consensus.testing import Cluster
+
+
+class GuardTests(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.accounts = example("guarded_accounts")
+        self.cluster = self.enterContext(Cluster(self.accounts.application))
+
+    def test_bug_in_plan_fails_one_call_and_is_reported(self) -> None:
+        accounts, cluster = self.accounts, self.cluster
+        plan = accounts.plan
+        self.patch(accounts, "plan", lambda state, command: {"anna": plan}[command.account](state, command))
+
+        error = self.assertRaises(CommandRefused, cluster.propose, accounts.Deposit("bert", 5))
+        self.assertEqual(error.reason, "check_failed")
+        self.flushLoggedErrors(KeyError)
+        cluster.propose(accounts.Deposit("anna", 5))
+        self.assertEqual(cluster.read_state(lambda state: state.balances), {"anna": 5})
+
+        [problem] = cluster.node(cluster.wait_for_leader()).metrics().problems
+        self.assertEqual((problem.kind, problem.subject), ("calls_fail", "Deposit"))
+
+    def test_apply_decides_on_refusals_with_the_commands_in_flight(self) -> None:
+        accounts, cluster = self.accounts, self.cluster
+        leader = cluster.node(cluster.wait_for_leader())
+        transfer = accounts.Transfer("anna", "bert", 3)
+        _, paid, declined = (leader.propose(each) for each in (accounts.Deposit("anna", 5), transfer, transfer))
+
+        cluster.wait(paid)
+        self.assertEqual(self.assertRaises(DomainError, cluster.wait, declined).reason, "declined")
+        self.assertEqual(cluster.read_state(lambda state: state.balances), {"anna": 2, "bert": 3})
 
 
 class TimerTests(SynchronousTestCase):

@@ -20,8 +20,9 @@ from tests.kits.examples import PROGRAMS
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
+from zlayer_consensus.errors import ExitCode
 
-SKIP, FILL = map(
+SKIP, CHECK, FILL = map(
     dedent, re.findall(r"code-block:: python\n\n((?:   .*\n|\n)+)", (DOCS / "howto/replay.rst").read_text())
 )
 STOCK = PROGRAMS["stock.py"].read_text()
@@ -109,8 +110,10 @@ class RecipeTests(ProcessesTestCase):
         data = f"{stopped[0].directory}/data"
         index = (await self.replay(data, "stock", exit_code=9)).splitlines()[-1].split()[0]
 
-        await self.restart(cluster, buggy.replace(APPLY, SKIP.replace("== 9", f"== {index}")))
+        skipping = buggy.replace(APPLY, CHECK + SKIP.replace("== 9", f"== {index}"))
+        await self.restart(cluster, f"{skipping}\napplication = application.replace(check_command=check_command)\n")
         self.assertRegex(await self.replay(data, "stock", "--from", index), f"^{index} .*'pear'.* -> refused, skipped")
+        await self.zconsensus(cluster, *pear, exit_code=ExitCode.REFUSED)  # the caller's retry
         self.assertEqual(await self.add(cluster, "apple", 4), "7\n")
 
         await self.zconsensus(cluster, "snapshot")
