@@ -18,7 +18,7 @@ from grafana_foundation_sdk.models.dashboard import Dashboard
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.applications import keys
-from tests.kits.real_nodes.prometheus import CLASS_ROW, DEPLOY, MISSING, STORE_ROW, PrometheusTestCase, panels_by_row
+from tests.kits.real_nodes.prometheus import DEPLOY, MISSING, PrometheusTestCase, panels_by_row
 
 _LABELS = 'instance="a", job="zconsensus"'
 CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
@@ -161,8 +161,6 @@ class DashboardTests(SynchronousTestCase):
     def test_dashboard_uses_only_fields_that_grafana_knows(self) -> None:
         """Grafana silently ignores unknown fields, so a misspelled one would go unnoticed."""
         register_default_plugins()
-        dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
-        known = json.loads(JSONEncoder().encode(Dashboard.from_json(dashboard)))
 
         def compare(ours: Any, theirs: Any, path: str) -> None:
             if isinstance(ours, dict):
@@ -173,7 +171,10 @@ class DashboardTests(SynchronousTestCase):
             else:
                 self.assertEqual(ours, theirs, path)
 
-        compare(dashboard, known, "dashboard")
+        for file in [DEPLOY / "grafana.json", *DEPLOY.glob("*/grafana*.json")]:
+            dashboard = json.loads(file.read_text(encoding="utf-8"))
+            known = json.loads(JSONEncoder().encode(Dashboard.from_json(dashboard)))
+            compare(dashboard, known, file.name)
 
 
 @pytest.mark.slow
@@ -192,7 +193,7 @@ class PrometheusTests(PrometheusTestCase):
 
     def test_dashboard_queries_return_data_and_alerts_fire_when_members_are_killed(self) -> None:
         self.start(keys.NAME)
-        rows = [panels for title, panels in panels_by_row().items() if title not in (STORE_ROW, CLASS_ROW)]
+        rows = panels_by_row().values()
         self.check_dashboard([panel for panels in rows for panel in panels], self.send_requests)
         down = {"ZconsensusMemberDown", "ZconsensusNoLeader", "ZconsensusNoQuorum"}
         self.wait_until("the alerts are silent", lambda: not self.firing() & down)

@@ -100,4 +100,4 @@ class OwnCancellationTests(SynchronousTestCase):
         node = cluster.bootstrap(1)
         (asked := node.query(Anything(), stale=True)).cancel()
         self.failureResultOf(asked, CancelledError)
-        self.assertEqual((len(cancelled), node.metrics().methods), (1, {}))
+        self.assertEqual((len(cancelled), node.metrics().methods["Anything"].failed), (1, 0))

@@ -8,7 +8,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from tests.kits.real_nodes.prometheus import CLASS_ROW, STORE_ROW, PrometheusTestCase, panels_by_row
+from tests.kits.real_nodes.prometheus import PrometheusTestCase, panels_by_row
+
+ROWS = panels_by_row("contrib/grafana-contrib.json")
 
 
 @pytest.mark.slow
@@ -33,9 +35,9 @@ class PrometheusTests(PrometheusTestCase):
                 urlopen(Request(url, b'{"number": 7}', headers), context=self.context).close()
 
         self.start("tests.contrib.kits.simulated_nodes.classes:Ledger")
-        self.check_dashboard(panels_by_row()[CLASS_ROW], send)
+        self.check_dashboard([*panels_by_row()["Commands and queries"], *ROWS["An application that is a class"]], send)
         self.wait_until("the bug is reported", lambda: "ZconsensusCallsFail" in self.firing())
 
     def test_dashboard_shows_the_watches_and_leases_of_the_store(self) -> None:
         self.start("kv")
-        self.check_dashboard(panels_by_row()[STORE_ROW], self.send_requests)
+        self.check_dashboard(ROWS["Watches and leases"], self.send_requests)

@@ -23,14 +23,11 @@ from zlayer_consensus.tls import CertificateAuthority
 
 DEPLOY: Final = DOCS / "deploy"
 MISSING: Final = "" if shutil.which("prometheus") else "Prometheus is not installed; on Debian: apt install prometheus"
-STORE_ROW: Final = "Watches and leases"
-CLASS_ROW: Final = "An application that is a class"
-"""The rows of the dashboard that have data only with an application of contrib."""
 
 
-def panels_by_row() -> dict[str, list[Any]]:
-    """Return the panels of the dashboard under the title of their row, which is empty for those above the first."""
-    dashboard = json.loads((DEPLOY / "grafana.json").read_text(encoding="utf-8"))
+def panels_by_row(name: str = "grafana.json") -> dict[str, list[Any]]:
+    """Return the panels of a dashboard under the title of their row, which is empty for those above the first."""
+    dashboard = json.loads((DEPLOY / name).read_text(encoding="utf-8"))
     rows: dict[str, list[Any]] = {"": []}
     title = ""
     for panel in dashboard["panels"]:

@@ -8,7 +8,7 @@ from typing import Any
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.applications.functions import function_application
-from tests.kits.simulated_nodes.node_cluster import NodeTestCase
+from tests.kits.simulated_nodes.node_cluster import NodeTestCase, problems_of
 from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import CommandRefused, ConfigError, QuotaExceeded
 from zlayer_consensus.testing import Cluster
@@ -64,6 +64,19 @@ class CommandCheckTests(NodeTestCase):
             error = self.cluster.error(node.propose(["add", "bug", 1]), CommandRefused)
             self.assertEqual(error.message, "check_command has failed with KeyError: 'bug'")
         self.assertTrue(self.flushLoggedErrors(KeyError))
+
+    def test_leader_counts_a_faulty_check_and_reports_it_but_not_a_refusal(self) -> None:
+        self.cluster.error(self.leader.propose(["add", "large", 1]), QuotaExceeded)
+        self.assertEqual(problems_of(self.leader, "calls_fail"), {})
+
+        for node in (self.leader, self.follower):
+            self.cluster.error(node.propose(["add", "bug", 1]), CommandRefused)
+        self.flushLoggedErrors(KeyError)
+        self.assertEqual(
+            problems_of(self.leader, "calls_fail"), {"list": "has seen list fail 2 times, last with KeyError"}
+        )
+        self.assertEqual(self.leader.metrics().tracebacks, ("list",))
+        self.assertEqual(self.follower.metrics().methods, {})
 
     def test_cancelled_error_of_asyncio_refuses_only_its_command(self) -> None:
         """That error is no ``Exception``."""

@@ -82,3 +82,41 @@ def test_blocking_apply_is_one_problem_that_names_its_entry(tmp_path: Path) -> N
 def test_no_function_is_blamed_when_the_process_was_suspended(tmp_path: Path) -> None:
     seen = run(tmp_path, "suspend")
     assert (seen["lines"], [kind for kind, _ in seen["problems"]]) == ([], ["stalled"])
+
+
+MIGRATION = """
+import json, sys, time
+from twisted.internet import task
+import zlayer_consensus as zc
+
+def migrate(state, context):
+    time.sleep(1.5)
+    return state
+
+def machine():
+    return zc.FunctionStateMachine({}, lambda state, command: None)
+
+async def main(reactor):
+    members = [zc.InitialMember(1, f"127.0.0.1:{sys.argv[1]}")]
+    first = zc.Application(machine)
+    for application in first, zc.Application(machine, version=2, previous=first, migrate=migrate):
+        service = zc.node_service(1, members, "data", application, reactor=reactor)
+        service.startService()
+        await service.node.wait.metrics(lambda status: status.applied_version == application.version)
+        await service.node.propose(1)
+        await task.deferLater(reactor, 0.5)
+        problems = [[each.text, each.remedy] for each in service.node.metrics().problems if each.kind != "disk_low"]
+        await service.stopService()
+    print(json.dumps(problems))
+
+task.react(main)
+"""
+
+
+def test_pause_of_a_migration_is_named_and_no_thread_is_recommended(tmp_path: Path) -> None:
+    """The node rehearses the migration at its start, and then runs it."""
+    command = [sys.executable, "-c", MIGRATION, str(free_ports(1)[0])]
+    output = subprocess.check_output(command, cwd=tmp_path, env=child_environment(), timeout=120)
+    [(text, remedy)] = json.loads(output)
+    assert text.endswith(" s by the migration to version 2")
+    assert "thread" not in remedy

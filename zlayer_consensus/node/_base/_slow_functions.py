@@ -16,6 +16,8 @@ from ._problems import SLOW_FUNCTION, DetectedProblem
 _SHOWN_SECONDS: Final = 65.0
 """How long a slow function is shown as a problem. The stall that it has caused is shown for a minute. This is a little
 longer, so that the stall never appears without its cause."""
+_WATCHED_SECONDS: Final = 0.5
+"""The watchdog finds no function that is quicker."""
 
 
 class SlowFunctions:
@@ -50,10 +52,26 @@ class SlowFunctions:
         remedy = "read and return only a small part of the state at a time"
         self._report(DetectedProblem(SLOW_FUNCTION, text, name, remedy))
 
+    def migrated(self, version: int, seconds: float) -> None:
+        """Report the pause for a new version of the application, if it was long."""
+        remedy = "nothing: that happens once for each version, and takes longer the larger the state is"
+        self._paused(f"the migration to version {version}", seconds, remedy)
+
+    def rehearsed(self, version: int, seconds: float) -> None:
+        """Report the pause for the rehearsal of a migration, if it was long."""
+        remedy = "nothing: all members will pause for about as long when the version rises, so choose a quiet time"
+        self._paused(f"the rehearsal of the migration to version {version}", seconds, remedy)
+
+    def _paused(self, cause: str, seconds: float, remedy: str) -> None:
+        # A migration has to block. Whatever the limit is, the watchdog must not get to recommend a thread.
+        if seconds > min(self.limit, _WATCHED_SECONDS):
+            text = f"was blocked for {seconds:.1f} s by {cause}"
+            self._report(DetectedProblem(SLOW_FUNCTION, text, "migrate", remedy))
+
     def blocked(self, function: str, since: float) -> None:
         """Report a function that the watchdog has found to block the event loop from the time ``since``.
 
-        Nothing is reported if :meth:`applied` or :meth:`read` was called since then, because they give more detail.
+        Nothing is reported if another method has reported something since then, because that gives more detail.
         """
         if self._reported_at < since:
             text = f"was blocked for {self._clock.seconds() - since:.1f} s by {function}"
