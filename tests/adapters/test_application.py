@@ -1,8 +1,7 @@
-"""The clients of an application, with a real node. mypy checks the types that are asserted here."""
+"""The clients of an application, with a real node."""
 
 import asyncio
 from dataclasses import dataclass
-from typing import assert_type
 
 import pytest
 
@@ -38,15 +37,15 @@ def test_blocking_and_aio_clients_send_typed_commands_and_queries() -> None:
             proposing = asyncio.create_task(client.propose(command))
             await asyncio.sleep(0)
             command.items.append("too late")
-            assert assert_type(await proposing, int) == 2
-            assert assert_type(await client.query(Items()), list[str]) == ["a", "b"]
-            assert assert_type(await client.wait_until(Items()), list[str]) == ["a", "b"]
+            assert await proposing == 2
+            assert await client.query(Items()) == ["a", "b"]
+            assert await client.wait_until(Items()) == ["a", "b"]
 
     application = function_application(list[str](), add, types=TYPES, name="list", query=lambda state, _: state)
     with served(application) as address, blocking.ApplicationClient(application, [address], timeout=60) as client:
-        assert assert_type(client.propose(Add(["a"])), int) == 1
+        assert client.propose(Add(["a"])) == 1
         asyncio.run(main())
-        assert assert_type(client.query(Items()), list[str]) == ["a", "b"]
-        assert assert_type(client.wait_until(Items()), list[str]) == ["a", "b"]
+        assert client.query(Items()) == ["a", "b"]
+        assert client.wait_until(Items()) == ["a", "b"]
         with pytest.raises(DomainError, match="empty"):
             client.propose(Add([]))

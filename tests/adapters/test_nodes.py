@@ -13,7 +13,7 @@ from decimal import Decimal, localcontext
 from functools import partial
 from pathlib import Path
 from queue import SimpleQueue
-from typing import Any, assert_type
+from typing import Any
 
 import pytest
 from twisted.internet.defer import Deferred
@@ -502,16 +502,6 @@ def test_aio_while_leader_coroutine_is_cancelled_when_the_majority_is_lost(tmp_p
             await asyncio.gather(*(each.shutdown() for each in nodes))
 
     asyncio.run(asyncio.wait_for(main(), TIMEOUT))
-
-
-async def check_types(application: zc.Application[str, bool, list[str]]) -> None:
-    """For mypy only."""
-    with blocking.Node(1, [], "data", application) as node:
-        assert_type((node.propose("a"), node.query(Length()), node.is_leader), tuple[bool, int, bool])
-        assert_type(node.read_state(lambda state: state[0]), str)
-    async with aio.Node(1, [], "data", application) as other:
-        assert_type((await other.propose("a"), await other.query(Length())), tuple[bool, int])
-        assert_type(await anext(other.changes()), zc.Change[str, bool])
 
 
 @pytest.mark.slow

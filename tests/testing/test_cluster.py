@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, assert_type
+from typing import Any
 
 import pytest
 from twisted.internet.defer import Deferred
@@ -66,13 +66,12 @@ class ClientTests(ClusterTestCase):
             self.assertEqual({cluster.at(node_id).read_state(count) for node_id in ids}, {size})
             self.assertRaises(DomainError, cluster.propose, -1)
 
-    def test_propose_and_read_are_typed_with_the_types_of_the_application(self) -> None:
-        """mypy checks the assert_type calls, and that the type: ignore comment is needed."""
+    def test_propose_and_read_use_the_types_of_the_application(self) -> None:
         with Cluster(function_application(Basket(), change, types=TYPES)) as cluster:
-            self.assertEqual(assert_type(cluster.propose(Add("tea")), int), 1)
-            self.assertEqual(assert_type(cluster.read_state(lambda basket: basket.items), list[str]), ["tea"])
+            self.assertEqual(cluster.propose(Add("tea")), 1)
+            self.assertEqual(cluster.read_state(lambda basket: basket.items), ["tea"])
             with self.assertRaises(ConsensusError):
-                cluster.propose("nonsense")  # type: ignore[call-overload]
+                cluster.propose("nonsense")
 
     def test_wait_returns_the_result_of_a_coroutine(self) -> None:
         cluster = self.cluster()

@@ -4,7 +4,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, assert_type
 
@@ -136,3 +136,18 @@ def take_any(reactor: Any, node: zc.ConsensusNode[Seats]) -> None:
     _ = hold_later(node), hold_later(client.ApplicationClient(reactor, Seats)), hold_later(cluster.aio_client())
     _ = hold_later(aio.ApplicationClient(Seats)), hold_later(aio.Node(1, [], "data", Seats))
     assert_type(cluster.client(Jobs).query(Jobs.count()), int)
+
+
+@dataclass
+class Card:
+    room: int
+
+
+@dataclass
+class Board(replicated.Replicated):
+    cards: dict[int, Card] = field(default_factory=dict)
+    by_room = replicated.Index(cards, "room")
+
+
+def use_index(board: Board) -> None:
+    assert_type(board.by_room(1), dict[int, Card])

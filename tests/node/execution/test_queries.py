@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, assert_type
+from typing import Any
 
 import attrs
 import pytest
@@ -41,7 +41,7 @@ def test_query_sees_acknowledged_writes_and_adds_no_entry() -> None:
     with Cluster(GROUPS) as cluster:
         cluster.propose("ann")
         last = cluster.node().metrics().last_applied
-        assert [assert_type(cluster.at(node).query(Count()), int) for node in (1, 2, 3)] == [1, 1, 1]
+        assert [cluster.at(node).query(Count()) for node in (1, 2, 3)] == [1, 1, 1]
         assert cluster.node().metrics().last_applied == last
 
 

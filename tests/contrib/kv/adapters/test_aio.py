@@ -1,10 +1,9 @@
-"""The client for asyncio, with a real node. mypy checks the types that are asserted here."""
+"""The client for asyncio, with a real node."""
 
 import asyncio
 import gc
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
-from typing import assert_type
 
 import pytest
 
@@ -39,8 +38,8 @@ async def test_aio_client_writes_leased_keys_revokes_the_lease_and_wins_an_elect
     async with client.lease() as lease:
         await asyncio.gather(*(client.put(f"k{number}", "", lease=lease.id) for number in range(3)))
         assert [each.key async for each in client.scan()] == [b"k0", b"k1", b"k2"]
-    assert assert_type(await client.get("k0"), kv.KeyValue | None) is None
-    assert not assert_type(await client.execute(kv.Range("k1")), kv.RangeResult).kvs
+    assert await client.get("k0") is None
+    assert not (await client.execute(kv.Range("k1"))).kvs
     election = client.election("leader")
     lock = await election.campaign("me")
     leader = await anext(election.observe())
@@ -94,7 +93,7 @@ async def test_lock_run_cancels_its_coroutine_when_the_lock_is_lost(client: aio.
     with pytest.raises(LockLost, match="deleted"):
         await client.lock("lock").run(work)
     lock = await client.lock("lock").acquire()
-    assert assert_type(await lock.run(lambda lock: asyncio.sleep(0, lock.held)), bool)
+    assert await lock.run(lambda lock: asyncio.sleep(0, lock.held))
     with pytest.raises(LockLost, match="no longer held"):
         await lock.run(work)
 

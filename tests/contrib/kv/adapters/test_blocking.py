@@ -1,10 +1,9 @@
-"""The blocking client, with a real node. mypy checks the types that are asserted here."""
+"""The blocking client, with a real node."""
 
 import gc
 import threading
 from collections.abc import Generator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
-from typing import assert_type
 
 import pytest
 
@@ -16,13 +15,13 @@ from zlayer_consensus.errors import ClientClosed, DeadlineExceeded, RequestRefus
 
 def test_blocking_client_writes_reads_scans_and_deletes_keys(client: blocking.KeyValueClient) -> None:
     keys = [b"k%03d" % number for number in range(70)]
-    assert assert_type(client.txn(success=[kv.Put(key, "é") for key in keys]), kv.TxnResult).succeeded
-    found = assert_type(client.get("k000"), kv.KeyValue | None)
+    assert client.txn(success=[kv.Put(key, "é") for key in keys]).succeeded
+    found = client.get("k000")
     assert found is not None and found.value == "é".encode()
-    assert [assert_type(each.key, bytes) for each in client.scan("k")] == keys
-    assert assert_type(client.execute(kv.Delete("k000")), kv.DeleteResult).deleted == 1
+    assert [each.key for each in client.scan("k")] == keys
+    assert client.execute(kv.Delete("k000")).deleted == 1
     with pytest.raises(TypeError):
-        client.put("key", 5)  # type: ignore[arg-type]
+        client.put("key", 5)
 
 
 def test_constructor_refuses_a_single_string_instead_of_a_list_of_endpoints() -> None:
@@ -44,7 +43,7 @@ def test_lock_is_mutually_exclusive_between_threads_that_share_a_client(client: 
 
 def test_with_block_raises_if_its_lock_or_lease_is_lost(client: blocking.KeyValueClient) -> None:
     with pytest.raises(LockLost), client.lock("lock") as lock:
-        assert assert_type(lock.held, bool)
+        assert lock.held
         client.delete(lock.key)
         assert isinstance(lock.when_ended(), LockLost)
         assert not lock.held
@@ -129,7 +128,7 @@ def test_election_observer_sees_campaign_and_resignation(client: blocking.KeyVal
     election = client.election("leader")
     leaders = (each and each.value for each in client.election("leader").observe())
     assert next(leaders) is None
-    assert assert_type(election.campaign("me"), blocking.Lock).held and election.is_leader
+    assert election.campaign("me").held and election.is_leader
     assert next(leaders) == b"me"
     election.resign()
     assert next(leaders) is None

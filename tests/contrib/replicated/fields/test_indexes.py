@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, StrEnum
 from math import inf
-from typing import Any, Literal, assert_type
+from typing import Any, Literal
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -122,7 +122,7 @@ def test_whole_numbers_and_bools_are_found_only_by_values_that_can_equal_them() 
 
 def test_plain_instance_returns_its_own_items_and_a_bound_leaves_out_none() -> None:
     board = Board({3: Card(1, date.min), 2: Card(2), 1: Card(1)})
-    assert list(assert_type(board.by_room(1), dict[int, Card])) == [1, 3]
+    assert list(board.by_room(1)) == [1, 3]
     assert board.by_room(2)[2] is board.cards[2]
     assert list(board.by_due("open", stop=date.max)) == [3]
     assert list(board.by_due("open", after=(None, 1))) == [2, 3]
