@@ -431,5 +431,7 @@ class ProgressTests(ReceivingCase):
         self.cluster.run(timeout + 10.0, step=5.0)
         self.deliver(self.announcement, *self.chunks[:2])
         self.assertRegex(self.node.metrics().not_ready, "it has received 5. % of a snapshot")
+        self.assertIn(self.node.metrics().snapshot_received_percent, range(50, 60))
         self.cluster.run(timeout + 10.0, step=5.0)
         self.assertNotIn("snapshot", self.node.metrics().not_ready)
+        self.assertIsNone(self.node.metrics().snapshot_received_percent)
