@@ -28,7 +28,7 @@ from zlayer_consensus.testing.simulation import Propose, Scenario
 from zlayer_consensus.testing.simulation._checks._ledger import is_timeout
 from zlayer_consensus.testing.simulation._plans._actions import Logged
 from zlayer_consensus.testing.simulation._plans._plan import Plan
-from zlayer_consensus.testing.simulation._plans._scenario import Version
+from zlayer_consensus.testing.simulation._plans._version import Version
 
 _KEYS = 4
 _RECENT = 5

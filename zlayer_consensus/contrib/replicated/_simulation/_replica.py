@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from ...._encoding.method_calls import method_in
 from ...._encoding.raft_types import Command, Query
-from ...._seam import NodeInternals, ProcessorReplica, Proxy, ReplicaParts, digest_of, is_timeout
+from ...._seam import NodeInternals, Proxy, Version, digest_of, is_timeout
 from ....errors import CallFailed, DomainError, UnknownCall
 from ....node import Change, ConsensusNode, SnapshotRestored
 from ....storage import ApplyContext
@@ -21,32 +21,48 @@ from .._evaluating_machine import Evaluation, ITask
 from .._node._processor import EvaluatingProcessor
 from .._records import RETURNED, TASK, task_id
 from ._ledger import ClassLedger, Reading
+from ._rules import own_call
+from ._threads import Threads
 
 _LONG_AGO = ApplyContext(0, -(10**15), 0)
 """A time of day from which calls that follow the wall clock are too far away to be waited for."""
 
 
-class ClassReplica(ProcessorReplica):
-    """Reports to the ledger what a node does with the machine of a class."""
+class ClassReplica:
+    """Reports to the ledger what a node does with the machine of a class; see ``MachineObserver``.
 
-    def __init__(self, ledger: ClassLedger, parts: ReplicaParts) -> None:
-        self.machine = parts.machine
+    :param substitutes: see :class:`Scenario`.
+    :param changed: called with the index after each change, and with whether a snapshot was restored.
+    :param timers_hidden: returns whether the machine should currently report that no timer or task is due.
+    """
+
+    def __init__(
+        self,
+        machine: Any,
+        version: Version,
+        ledger: ClassLedger,
+        threads: Threads,
+        substitutes: Mapping[str, Callable[..., object]],
+        changed: Callable[[int, bool], object],
+        timers_hidden: Callable[[], bool],
+    ) -> None:
+        self.machine = machine
         self.index = 0
-        self._version = parts.version
+        self._version = version
         self._ledger = ledger
-        self._threads = parts.threads
-        self._substitutes = parts.substitutes
-        self._changed = parts.changed
+        self._threads = threads
+        self._substitutes = substitutes
+        self._changed = changed
         self._reported = 0
         self._name = f"node {self._threads.clock.node_id}"
         self.machine.use_threads(self._threads.make_executor)
         replaced = {
             "apply": self._apply,
             "draft": self._draft,
-            "next_due": lambda context: None if parts.timers_hidden() else self.machine.next_due(context),
-            "due_tasks": lambda *arguments: [] if parts.timers_hidden() else self._due_tasks(*arguments),
+            "next_due": lambda context: None if timers_hidden() else self.machine.next_due(context),
+            "due_tasks": lambda *arguments: [] if timers_hidden() else self._due_tasks(*arguments),
         }
-        self.watched = Proxy(self.machine, replaced)
+        self.watched: Any = Proxy(self.machine, replaced)
 
     def attach(self, node: ConsensusNode) -> None:
         """Observe the node that runs the machine."""
@@ -61,7 +77,10 @@ class ClassReplica(ProcessorReplica):
         return due_ms
 
     def on_handover(self, callback: Callable[[int, int], object]) -> None:
-        """See :meth:`ProcessorReplica.on_handover`."""
+        """Have the running node call ``callback(target, applied)`` when it hands over to a member for its release.
+
+        ``applied`` is the index that the node had applied when it asked that member for its status.
+        """
         processor = self._internals.processor
         assert isinstance(processor, EvaluatingProcessor)
         releases: Any = processor.release  # two of its methods are replaced
@@ -120,7 +139,7 @@ class ClassReplica(ProcessorReplica):
         """Run a substitute; return its call in the classes of this release."""
 
         def converted(result: object) -> object:
-            return self._version.own_call(result) if isinstance(result, Command) else result
+            return own_call(self._version, result) if isinstance(result, Command) else result
 
         async def awaited(result: Awaitable[object]) -> object:
             return converted(await result)
@@ -188,7 +207,7 @@ class ClassReplica(ProcessorReplica):
             own = read
             return node.read_state(read, timeout=timeout, stale=stale, forward=forward).addBoth(ended)
         try:
-            own = self._version.own_call(read)
+            own = own_call(self._version, read)
         except UnknownCall:
             return fail()
         return node.query(own, timeout=timeout, stale=stale, forward=forward).addBoth(ended)

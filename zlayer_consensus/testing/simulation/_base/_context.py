@@ -39,10 +39,6 @@ class Context:
         """The latest version that was deployed, apart from broken ones."""
         self.broken: set[int] = set()
         """The versions that were deployed, and make their members unfit."""
-        self.after_command: list[Callable[[int], object]] = []
-        """Each is called once, with the node's id, when a leader has evaluated a command and has yet to append it."""
-        self.after_timer: list[Callable[[int], object]] = []
-        """The same for a timer, but called in the worker, before the time that the method takes is drawn."""
         self.timers_held = False
         """Whether leaders are kept from appending timer entries, and from starting tasks."""
         self._recorder = recorder

@@ -1,4 +1,4 @@
-"""Faults around the application: upgrades, an ``apply`` that raises or is slow, hanging timers, and its callers."""
+"""Faults around the application: upgrades, an ``apply`` that raises, and its callers."""
 
 from __future__ import annotations
 
@@ -12,10 +12,6 @@ from .._machines._host import Host
 from .._machines._working_time import WorkingTime
 from .._plans._scenario import Scenario
 
-_PAUSE_LIMITS = 10
-"""After a timer has reached ``method_timeout``, its method pauses for this many times that limit."""
-_RETRY_SECONDS = 1.0
-"""How long such a timer waits before it runs again."""
 _LONG_BURST = 300
 """So many calls make a node acknowledge replies of its ordered session."""
 
@@ -49,33 +45,6 @@ class ApplicationFaults:
             self._context.trace("failing apply", f"node {host.node_id}")
             host.expects.add("apply_failed")
             host.process.replica.will_raise = True
-
-    def slow_apply(self, random: Random) -> None:
-        """Let the leader of a class apply its entries long after their commit, while clients repeat their calls."""
-        for host in self._cluster.leaders()[:1]:
-            assert host.process is not None
-            seconds = self._context.long_span(random)
-            self._context.harm("slow apply")
-            self._context.trace("slow apply", f"node {host.node_id} for {seconds:.3f} s")
-            host.process.threads.slow_apply_until = self._context.timeline.now + seconds
-            self._workload.focus(host, seconds, repeats=True)
-
-    def hanging_timer(self, random: Random) -> None:
-        """Let the next timer of a class hang beyond ``method_timeout``, and until its method is due again."""
-        context = self._context
-        limit = self._context.config.method_timeout
-        unit = context.config.election_timeout_min
-
-        def hang(node_id: int) -> None:
-            process = self._cluster.hosts[node_id].process
-            if process is not None and not context.is_converging:
-                context.harm("hanging timer")
-                context.trace("hanging timer", f"node {node_id}")
-                process.threads.hang = limit + unit * random.uniform(2, 4)
-                context.later(limit + unit / 2, self._skip, _PAUSE_LIMITS * limit + _RETRY_SECONDS)
-
-        if limit <= 2 * unit:  # no command runs until the limit, and a longer one would take up much of the run
-            context.after_timer.append(hang)
 
     def overload(self, random: Random) -> None:
         """Let all clients send many more requests for a while."""
@@ -124,9 +93,9 @@ class ApplicationFaults:
         context.count("idle period")
         context.trace("idle", f"for {seconds:.3f} s, and {skipped:g} s more")
         self._workload.idle_until = context.timeline.now + seconds
-        self._skip(skipped)
+        self.skip(skipped)
 
-    def _skip(self, seconds: float) -> None:
+    def skip(self, seconds: float) -> None:
         """Advance the leader's cluster time."""
         for host in self._cluster.leaders()[:1]:
             assert host.process is not None
@@ -174,9 +143,7 @@ class ApplicationFaults:
         is_halted = release in self._context.broken and random.random() < 0.5
         delay = 0.0
         if old or further:
-            # Members of a class have to be up together for a handover.
-            factor = 1.0 if self._scenario.is_class else 0.3
-            delay = factor * self._context.span(random)
+            delay = self._scenario.rules.deploy_pause * self._context.span(random)
         if (old or further) and not is_halted:
             self._context.later(delay, self._step, random, further - (not old), undone)
         elif self._releases[1:]:

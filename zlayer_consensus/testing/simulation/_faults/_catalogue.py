@@ -5,7 +5,7 @@ To add a kind, write a method in one of the fault classes, list it here, and giv
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from random import Random
 
 from .._machines._cluster import SimulatedCluster
@@ -38,6 +38,7 @@ class Faults:
         forwarding: ForwardingFaults,
         non_members: NonMemberFaults,
         application: ApplicationFaults,
+        of_plugin: Mapping[str, Callable[[Random], None]],
     ) -> None:
         self._cluster = cluster
         self.kinds: dict[str, Callable[[Random], None]] = {
@@ -79,7 +80,6 @@ class Faults:
             "remove voter": members.remove_voter,
             "interrupted change": changes.interrupt,
             "interrupted transfer": changes.interrupt_transfer,
-            "failed transfer": changes.fail_transfer,
             "overtaken leader": snapshots.overtake,
             "split halves": changes.split_halves,
             "leaving voter": changes.leaving_voter,
@@ -106,8 +106,6 @@ class Faults:
             "purge": members.purge,
             "upgrade": application.upgrade,
             "failing apply": application.failing_apply,
-            "slow apply": application.slow_apply,
-            "hanging timer": application.hanging_timer,
             "overload": application.overload,
             "burst at leader": application.burst_at_leader,
             "burst at follower": application.burst_at_follower,
@@ -120,6 +118,7 @@ class Faults:
             "rejecting firewall": links.rejecting_firewall,
             "narrow links": links.narrow_links,
             "wrong MTU": links.wrong_mtu,
+            **of_plugin,
         }
 
     def happen(self, fault: Fault) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from itertools import combinations
 from random import Random
 
@@ -92,27 +91,6 @@ class ChangeFaults:
         self._members.transfer_to(random, target.node_id)
         delay = random.choice((0.0, 1.0, 2.0)) * self._context.knobs.delay[1]
         self._context.later(delay, lambda: self._inject(random, target) if target.process is not None else None)
-
-    def fail_transfer(self, random: Random) -> None:
-        """Start a transfer while the leader of a class evaluates a command, to a voter that it cannot reach."""
-
-        def transfer(node_id: int) -> None:
-            leader = self._cluster.hosts[node_id]
-            others = sorted(self._quorums.committed().voters - {node_id})
-            process = leader.process
-            if process is None or not others:
-                return
-            target = self._cluster.hosts[random.choice(others)]
-            seconds = self._context.config.election_timeout_max
-            self._context.harm("transfer during a command")
-            self._context.trace("transfer during a command", f"from node {node_id} to node {target.node_id}")
-            self._context.later(
-                1.5 * seconds, self._network.reconnect, self._network.partition([leader.address], [target.address])
-            )
-            ask = partial(process.node.transfer_leadership, target.node_id, timeout=2 * seconds)
-            process.clock.enter(lambda: self._cluster.ask(process, "transfer", ask()))
-
-        self._context.after_command.append(transfer)
 
     def split_halves(self, random: Random) -> None:
         """Start a change, and cut off a group that is a majority of only one half of its joint configuration (J-64).

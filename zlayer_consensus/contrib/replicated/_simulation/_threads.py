@@ -15,10 +15,8 @@ from twisted.internet.defer import Deferred, execute
 from twisted.python.monkey import MonkeyPatcher
 from zope.interface import implementer
 
+from ...._seam import Context, ProcessClock, SimulatedExecutor
 from ....storage import IExecutor
-from .._base._context import Context
-from .._base._executor import SimulatedExecutor
-from .._base._time import ProcessClock, Timer
 
 _T = TypeVar("_T")
 
@@ -28,13 +26,25 @@ _INTERRUPTIBLE = 0.7
 """The share of interruptions that end a method. The others meet C code, or are caught."""
 
 
+class Traps:
+    """The faults of one run that wait for a method, at whichever node."""
+
+    def __init__(self) -> None:
+        self.after_command: list[Callable[[int], object]] = []
+        """Each is called once, with the node's id, when a leader has evaluated a command and has yet to append it."""
+        self.after_timer: list[Callable[[int], object]] = []
+        """The same for a timer, but called in the worker, before the time that the method takes is drawn."""
+
+
 class Threads:
     """Decides when the threads of a process do their work, and what its methods get from the clock and from chance.
 
     :param wall_clock: returns the time of day of the machine.
     """
 
-    def __init__(self, context: Context, clock: ProcessClock, random: Random, wall_clock: Callable[[], float]) -> None:
+    def __init__(
+        self, context: Context, traps: Traps, clock: ProcessClock, random: Random, wall_clock: Callable[[], float]
+    ) -> None:
         self.clock = clock
         self.random = random
         self.is_inline = False
@@ -44,6 +54,7 @@ class Threads:
         self.hang = 0.0
         """If set, the method that is running takes so many seconds, and cannot be interrupted."""
         self._context = context
+        self._traps = traps
         self._wall_clock = wall_clock
         self._writers: list[SimulatedExecutor] = []
 
@@ -60,12 +71,12 @@ class Threads:
         return _Worker(self, duration, self._evaluated if name == "commands" else lambda: None)
 
     def _evaluated(self) -> None:
-        if waiting := self._context.after_command:
+        if waiting := self._traps.after_command:
             self._context.later(0.0, waiting.pop(0), self.clock.node_id)
 
     def timer_evaluated(self) -> None:
         """Note that the worker has evaluated a timer in its present step."""
-        if waiting := self._context.after_timer:
+        if waiting := self._traps.after_timer:
             waiting.pop(0)(self.clock.node_id)
 
     def apply_delay(self) -> float:
@@ -132,7 +143,7 @@ class _Worker:
         self._threads = threads
         self._duration = duration
         self._stepped = stepped
-        self._timer: Timer | None = None
+        self._timer: Any = None
         self._hang = 0.0
 
     def run(self, steps: Iterator[None]) -> Deferred[None]:
