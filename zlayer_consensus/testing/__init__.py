@@ -2,6 +2,7 @@
 
 - ``_cluster``, ``_cluster_nodes``, ``_cluster_time``, ``_failures``: ``Cluster``, its nodes, its clock, and what has
   failed in the nodes.
+- ``_cluster_plugin``: what it does by the kind of its application.
 - ``_calls``, ``_call_router``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
 - ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
   ``_enum_values``: its checks of an application.

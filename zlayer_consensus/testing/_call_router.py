@@ -7,14 +7,11 @@ from functools import partial
 from typing import Any
 
 from .._calls.timeouts import WAITING_FOR_STATE, check_timeout
-from .._encoding.raft_types import Call
 from ..errors import CallFailed, DeadlineExceeded, NotLeader
-from ..node import (
-    Application,
-)
 from ..raft import ConsensusConfig
 from ._calls import WAIT_SECONDS
 from ._cluster_nodes import ClusterNodes
+from ._cluster_plugin import plugin_for
 from ._cluster_time import LEAST_STEP, ClusterTime
 from ._failures import Failures
 
@@ -68,17 +65,9 @@ class CallRouter:
         return known, result
 
     def _send(self, node_id: int, call: Any, send: Callable[[Any], Any]) -> Any:
-        """Send a call to a node that may have another release of its class, as a client would."""
+        """Send a call to a node that may have another release, as a client would."""
         own = self._nodes.applications[self._nodes.first_id(node_id)]
-        maker: Any = own
-        if isinstance(call, Call):
-            maker = next((each for each in self._nodes.releases if _has_method(each, call)), own)
         try:
-            return send(call) if maker.types is own.types else maker.types.call_other(own.types, call, send)
+            return plugin_for(own).send(call, own, self._nodes.releases, send)
         except CallFailed as error:
             raise error from self._failures.exception or error.__cause__
-
-
-def _has_method(application: Application[Any, Any, Any], call: Call) -> bool:
-    cls = application.types.request
-    return isinstance(cls, type) and call.method.owner in cls.__mro__
