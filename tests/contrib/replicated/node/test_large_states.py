@@ -13,7 +13,7 @@ from tests.contrib.kits.storage.sqlite import Scripted, database_class
 from tests.kits.simulated_nodes.node_cluster import problems_of
 from tests.kits.simulated_nodes.slow_states import slowly
 from zlayer_consensus.contrib import replicated
-from zlayer_consensus.node._snapshots import _builder
+from zlayer_consensus.node._snapshots import _policy
 
 LARGE = 400_000
 
@@ -61,7 +61,7 @@ class ShutdownTests(ClassTestCase):
         self.assertEqual(len(started), 1)
 
     def test_class_goes_by_the_size_if_it_has_timed_no_snapshot(self) -> None:
-        self.patch(_builder, "_BYTES_PER_SECOND", LARGE / 4)
+        self.patch(_policy, "_BYTES_PER_SECOND", LARGE / 4)
         self.assertEqual([self.snapshots_at_stop(size, None) for size in (LARGE, 2 * LARGE)], [1, 0])
 
 
