@@ -156,6 +156,8 @@ class SqliteLogStore:
 
     def _space(self, keep):
         usage = shutil.disk_usage(self.location)
+        if not usage.total:  # the file system reports no size
+            return DiskSpace(1 << 60)
         # A purge does not shrink the file, but later entries reuse its pages.
         [(unused,)] = self._db.execute("SELECT freelist_count * page_size FROM pragma_freelist_count, pragma_page_size")
         self.full = usage.free + unused < keep

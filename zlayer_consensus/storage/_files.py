@@ -19,6 +19,7 @@ from typing import TypeVar
 from twisted.logger import Logger
 from zope.interface import Attribute, Interface, implementer
 
+from .._util.disks import UNLIMITED_BYTES, free_bytes, total_bytes
 from .._util.histogram import Histogram
 from .._util.sync import sync_data, sync_file
 from ..errors import StorageFailed, StorageFull, StorageLocked
@@ -50,7 +51,7 @@ class DiskSpace:
 
     free: int
     needed: int = 0
-    total: int = 1 << 60
+    total: int = UNLIMITED_BYTES
     segments: tuple[tuple[int, int], ...] = ()
 
 
@@ -430,14 +431,12 @@ class RealFileSystem:
     def free(self, path: str) -> int:
         """Return the approximate free space for new files in the directory ``path``, in bytes."""
         with _translated("free", path):
-            found = os.statvfs(path)
-        return found.f_bavail * found.f_frsize
+            return free_bytes(path)
 
     def total(self, path: str) -> int:
         """Return the size of the file system that holds the directory ``path``, in bytes."""
         with _translated("total", path):
-            found = os.statvfs(path)
-        return found.f_blocks * found.f_frsize
+            return total_bytes(path)
 
     def remove(self, path: str) -> None:
         """Delete the file or the empty directory ``path``."""
@@ -450,7 +449,13 @@ class RealFileSystem:
     def sync_dir(self, path: str) -> None:
         """Make earlier creations, renames and deletions in the directory ``path`` durable."""
         with _translated("sync", path):
-            fd = self._opened(os.open, path, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                fd = self._opened(os.open, path, os.O_RDONLY | os.O_DIRECTORY)
+            except PermissionError:
+                # The parent of a data directory may have mode 711. Then this process has changed nothing in it.
+                if os.access(path, os.W_OK, effective_ids=True):
+                    raise
+                return
             try:
                 sync_file(fd)
             finally:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from random import Random
 
+from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus.errors import StorageCorrupt
-from zlayer_consensus.raft import NO_RUN_ID, RunId
-from zlayer_consensus.storage import FileLogStore, InlineExecutor
+from zlayer_consensus.raft import NO_RUN_ID, HardState, LogWrite, RunId
+from zlayer_consensus.storage import FileLogStore, Identity, InlineExecutor, read_run_ids
 from zlayer_consensus.storage._offline.inspect_log import examine_log
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -40,8 +42,7 @@ class RunIdFileTests(SynchronousTestCase):
         """Open and close a store on a disk, and return it with its new run id."""
         store = self.store(files)
         self.successResultOf(store.open())
-        if known is not None:
-            self.successResultOf(store.save_run_ids(known))
+        self.successResultOf(store.save_run_ids(store.known_run_ids if known is None else known))
         self.successResultOf(store.close())
         return store
 
@@ -102,6 +103,23 @@ class RunIdFileTests(SynchronousTestCase):
             for theirs in other:
                 self.assertTrue(theirs.continues(shared))
                 self.assertFalse(mine.continues(theirs) or theirs.continues(mine), (mine, theirs))
+
+    def test_run_is_saved_not_by_opening_but_before_the_first_change(self) -> None:
+        changes: list[Callable[[FileLogStore], Deferred[None]]] = [
+            lambda store: store.write(LogWrite(hard_state=HardState(1, 0, 0))),
+            lambda store: store.adopt(Identity(1, store.identity.incarnation, b"c" * 16)),
+        ]
+        for change in changes:
+            files = SimulatedFileSystem()
+            first = self.start(files).run_id
+            store = self.store(files)
+            self.successResultOf(store.open())
+            self.assertEqual(read_run_ids(files, DIRECTORY).run_id, first)
+
+            files.operations.clear()
+            self.successResultOf(change(store))
+            self.assertEqual([each for each in files.operations if each[0] in ("write", "sync")][1], ("sync", RUN_IDS))
+            self.assertEqual(read_run_ids(files.crash("none"), DIRECTORY).run_id, store.run_id)
 
     def test_examining_the_log_does_not_change_the_run_id(self) -> None:
         """Only the start of a node counts as a run."""

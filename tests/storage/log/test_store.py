@@ -153,6 +153,9 @@ class GroupCommitTests(SynchronousTestCase):
         start = self.log.open()
         self.executor.release_all()
         result(start)
+        saved = self.log.save_run_ids({})
+        self.executor.release_all()
+        result(saved)
         self.disk.operations.clear()
         self.fired: list[int] = []
 

@@ -105,8 +105,7 @@ class LogWriter:
         """Recover or create the log, and start a new run of the node; see ``ILogStore.open``."""
         identity, start = self.open()
         try:
-            self._run_ids = RunIdFile(self._file_system, self._layout.directory)
-            self._run_ids.start_run(self._random_bytes)
+            self._run_ids = RunIdFile(self._file_system, self._layout.directory, self._random_bytes)
         except BaseException:
             self.close(clean=False)
             raise
@@ -184,6 +183,11 @@ class LogWriter:
         assert self._run_ids is not None
         self._run_ids.save_run_ids(known_run_ids)
 
+    def _save_run(self) -> None:
+        """Record the node's run before it changes the log. An offline tool has no run."""
+        if self._run_ids is not None:
+            self._run_ids.save_run()
+
     @_fails_permanently
     def adopt(self, identity: Identity) -> Identity:
         """Set node id, cluster, origin and name; see ``ILogStore.adopt``."""
@@ -198,6 +202,7 @@ class LogWriter:
         if read_identity(self._file_system, directory) != self._identity:
             raise StorageFailed("use", directory, "a volume was mounted there after the start; start the node again")
 
+        self._save_run()
         write_identity(self._file_system, directory, adopted)
         self._identity = adopted
         return adopted
@@ -212,6 +217,7 @@ class LogWriter:
             if self._file is not None:
                 if clean and self._failure is None:
                     self.mark()
+                    self._files.discard_spare()
                 self._file.close()
             if self._run_ids is not None:
                 self._run_ids.close()
@@ -231,6 +237,7 @@ class LogWriter:
         :return: whether ``do_work`` has anything to do.
         :raises InvariantBroken: if a write breaks a rule of the log.
         """
+        self._save_run()
         try:
             for record in pack_writes(items, self._index, self._record_bytes):
                 self._append(record)

@@ -53,7 +53,7 @@ class RunIdRecord:
         """
         skipped = 0 if self.both_readable else 1
         run_id = self.run_id.next(random_bytes(NONCE_BYTES), skipped)
-        return replace(self, number=self.number + 1, run_id=run_id, both_readable=True)
+        return replace(self, run_id=run_id, both_readable=True)
 
 
 def make_run_ids(file_system: IFileSystem, directory: str) -> None:
@@ -84,29 +84,30 @@ def read_run_ids(file_system: IFileSystem, directory: str) -> RunIdRecord:
 
 
 class RunIdFile:
-    """The file, open for writing.
+    """The file, open for writing during a new run. The run is recorded only when something is saved.
 
     :raises StorageCorrupt: see :func:`read_run_ids`.
     """
 
-    def __init__(self, file_system: IFileSystem, directory: str) -> None:
-        self.record = read_run_ids(file_system, directory)
+    def __init__(self, file_system: IFileSystem, directory: str, random_bytes: Callable[[int], bytes]) -> None:
+        self.record = read_run_ids(file_system, directory).next_run_id(random_bytes)
+        self._is_run_saved = False
         # The file stays open, so that ``save_run_ids`` cannot fail for lack of a file descriptor.
         self._file = file_system.open(f"{directory}/{RUN_IDS_NAME}")
 
-    def start_run(self, random_bytes: Callable[[int], bytes]) -> None:
-        """Durably record the start of a new run."""
-        self._replace(self.record.next_run_id(random_bytes))
+    def save_run(self) -> None:
+        """Record the run durably, unless that was done."""
+        if not self._is_run_saved:
+            self.save_run_ids(self.record.known_run_ids)
 
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
-        """Save the run ids of other nodes durably. If there is no room for all, the last ones are kept."""
+        """Save the run, and the run ids of other nodes, durably. If there is no room for all, the last are kept."""
         kept = dict(list(known_run_ids.items())[-_MAX_KNOWN_NODES:])
-        self._replace(replace(self.record, number=self.record.number + 1, known_run_ids=kept))
-
-    def _replace(self, record: RunIdRecord) -> None:
+        record = replace(self.record, number=self.record.number + 1, known_run_ids=kept)
         _write(self._file, record)
         self._file.sync()
         self.record = record
+        self._is_run_saved = True
 
     def close(self) -> None:
         """Close the file. Idempotent."""

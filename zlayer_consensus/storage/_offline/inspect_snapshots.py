@@ -10,7 +10,7 @@ from ...errors import StorageCorrupt, StorageError
 from ...raft import LogId
 from .._files import IFileSystem
 from .._interfaces import Manifest
-from .._snapshots.files import SnapshotDirectory
+from .._snapshots.files import SnapshotDirectory, is_leftover
 from .._snapshots.parts import verify_part
 
 
@@ -60,7 +60,7 @@ def list_snapshots(files: IFileSystem, directory: str) -> tuple[list[SnapshotFil
             if files.exists(path):
                 raise
 
-    leftovers = [posixpath.join(store.root, name) for name in names if name.endswith(".tmp")]
+    leftovers = [posixpath.join(store.root, name) for name in names if is_leftover(name)]
     return found, leftovers
 
 

@@ -219,8 +219,9 @@ class LogStoreContract(Base):
 
     @contract_test
     async def test_each_open_gets_new_run_id(self) -> None:
-        """Each opening has a higher start count than the one before, and a new random run id."""
+        """Each opening has a higher start count than the last run that was saved, and a new random run id."""
         store = await self.opened()
+        await store.save_run_ids({})
         first = store.run_id
         again, _ = await self.reopened(store)
         self.assertGreater(again.run_id.count, first.count)

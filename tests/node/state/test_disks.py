@@ -1,0 +1,97 @@
+"""Disks without inodes, snapshots on a disk of their own, and directories that a node refuses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.python.failure import Failure
+from twisted.trial.unittest import SynchronousTestCase
+
+from tests.kits.simulated_nodes.small_disks import SETTINGS, SmallDiskCluster
+from zlayer_consensus.errors import OutOfSpace, StorageFull, WrongApplication
+from zlayer_consensus.network import Envelope
+from zlayer_consensus.storage import read_run_ids
+from zlayer_consensus.testing import SimulatedFileSystem
+
+
+class DiskTestCase(SynchronousTestCase):
+    def setUp(self) -> None:
+        self.cluster = SmallDiskCluster(self, **SETTINGS)
+        self.node = self.cluster.bootstrap(1)
+        self.disk = self.cluster.disks[1]
+        self.cluster.put_all(self.node, 3)
+
+    def problems(self) -> dict[str, str]:
+        return {each.kind: each.text for each in self.node.metrics().problems}
+
+
+class InodeTests(DiskTestCase):
+    def test_node_without_a_free_inode_reports_a_full_disk_and_recovers(self) -> None:
+        def no_inode(operation: str, path: str) -> None:
+            if operation in ("create", "mkdir"):
+                raise StorageFull(operation, path, "No space left on device")
+
+        cluster = self.cluster
+        self.disk.before = no_inode
+        for number in range(100):
+            outcome: Any = cluster.outcome(self.node.propose(cluster.put(number)))
+            if isinstance(outcome, Failure):
+                break
+        self.assertIsInstance(outcome.value, OutOfSpace)
+        cluster.run(3.0)
+        self.assertIn("0 bytes are free", self.problems()["disk_full"])
+        self.assertFalse(self.node.metrics().stopped)
+
+        self.disk.before = None
+        cluster.until(lambda: not self.node.metrics().full)
+        cluster.put_all(self.node, 100)
+        self.flushLoggedErrors(StorageFull)
+
+
+class SnapshotDiskTests(DiskTestCase):
+    def test_status_shows_the_disk_of_the_snapshots_if_it_has_less_space(self) -> None:
+        free = self.disk.free
+        self.patch(self.disk, "free", lambda path: 1234 if path == "/data/snap" else free(path))
+        self.cluster.run(65.0, 0.1)
+        self.assertEqual(self.node.metrics().free_bytes, 1234)
+        self.assertIn("1,234 bytes free for its snapshots", self.problems()["disk_low"])
+        self.cluster.put_all(self.node, 3)  # the log has space
+
+        self.patch(self.disk, "free", free)
+        self.cluster.run(2.0)
+        self.assertEqual(self.node.metrics().free_bytes, free("/data"))
+
+
+def contents(disk: SimulatedFileSystem) -> dict[str, bytes]:
+    return {path: disk.peek(path, 0, size) for path, size in disk.files()}
+
+
+class StartTests(DiskTestCase):
+    def test_node_that_refuses_its_directory_does_not_change_it(self) -> None:
+        self.cluster.stop(1)
+        before = contents(self.disk)
+        self.cluster.application_name = "another"
+        self.assertRaises(WrongApplication, self.cluster.make, 1)
+        self.assertEqual(contents(self.disk), before)
+        self.flushLoggedErrors()
+
+
+class RunIdTests(SynchronousTestCase):
+    def test_run_id_is_durable_before_the_node_sends_a_message(self) -> None:
+        cluster = SmallDiskCluster(self, **SETTINGS)
+        cluster.bootstrap(1, 2, 3)
+        cluster.stop(1)
+        endpoint = type(cluster.network.endpoint(cluster.address(1)))
+        call = endpoint.call
+        was_durable = []
+
+        def calling(network: Any, address: str, envelope: Envelope, *arguments: Any) -> Any:
+            if envelope.sender_id == 1:
+                durable = read_run_ids(cluster.disks[1].crash("none"), "/data")
+                was_durable.append(durable.run_id == envelope.sender_run_id)
+            return call(network, address, envelope, *arguments)
+
+        self.patch(endpoint, "call", calling)
+        cluster.make(1)
+        cluster.run(0.1)
+        self.assertEqual(set(was_durable), {True})
