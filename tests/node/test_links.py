@@ -54,7 +54,7 @@ class LargeRequestTests(NodeTestCase):
         _ = self.leader.propose(LARGE, retry=False).addErrback(lambda _: None)
         cluster.run(30.0, step=0.05)
         for transport in ("stream", "quic"):
-            self.patch(parts(self.leader).peers, "transport", lambda _, transport=transport: transport)
+            self.patch(parts(self.leader).links, "transport", lambda _, transport=transport: transport)
             named = {each.kind: "QUIC" in each.text for each in self.leader.metrics().problems}
             self.assertEqual([named["no_commits"], named["link_failing"]], [transport == "quic"] * 2)
 
