@@ -69,6 +69,37 @@ class SessionTableTests(SessionTableTestCase):
             self.command(1, 1, session)
         self.assertEqual([self.table.owner_of(session) for session in range(1, 5)], ["b", None, "a", "d"])
 
+    def test_eviction_among_many_owners_chooses_as_a_search_of_all_owners_does(self) -> None:
+        """The choice is replicated state, so it has to be that of every earlier release."""
+        settings = self.settings._replace(ttl_ms=1 << 40, max_sessions=150)
+        random = Random(1)
+        owned: dict[str, dict[int, int]] = {}
+
+        def rank(times: dict[int, int]) -> tuple[int, int, int]:
+            oldest = next(iter(times))
+            return -len(times), times[oldest], oldest
+
+        now = 0
+        for session in range(1, 600):
+            now += random.random() < 0.1  # so that many sessions have the same time
+            owner = f"owner {random.randrange(random.choice((3, 400)))}"
+            owned.setdefault(owner, {})[session] = now
+            self.table.register(session, now, settings.encode(owner))
+            if session > settings.max_sessions:
+                times = min(filter(None, owned.values()), key=rank)
+                evicted = next(iter(times))
+                del times[evicted]
+                self.assertIsNone(self.table.owner_of(evicted))
+                self.assertEqual(len(self.table), settings.max_sessions)
+
+            for times in random.choices(list(filter(None, owned.values())), k=random.choice((0, 1, 2, 2, 5, 120))):
+                used = random.choice(list(times))
+                del times[used]
+                times[used] = now
+                self.command(used, 1, now)
+            if session % 140 == 0:
+                self.table = loaded(list(self.table.snapshot()))
+
     def test_command_with_unknown_session_is_refused_as_expired(self) -> None:
         """Without its session, a retry cannot be told from a new command, so it must not be executed (H-83)."""
         self.assertIs(self.command(7, 1), SessionExpired)
