@@ -37,6 +37,7 @@ class Tree:
 INTS = list(range(-3000, 3000))
 FLOATS = [each / 7 for each in INTS]
 TEXTS = [f"item {each}" for each in INTS]
+ROWS = [{"name": f"é {n}", "count": n, "price": n / 7, "note": None, "sold": n % 2 == 0} for n in range(900)]
 DAY = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
 
 VALUES: dict[str, tuple[Any, Any]] = {
@@ -58,6 +59,7 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "counter": (Counter[str], Counter(TEXTS)),
     "records": (list[Rich], [Rich(UUID(int=n), DAY + dt.timedelta(n), Decimal(n) / 8, n / 3) for n in range(900)]),
     "constructors": (Tree, Tree(Tree(Tree(None, INTS[:50]), []), [1])),
+    "rows": (list[Any], ROWS),
     "plain": (Any, {"a": INTS, "b": (FLOATS, TEXTS), "c": [{"d": DAY, "e": [1, 1.0, True]}]}),
 }
 
@@ -80,6 +82,7 @@ RECORDED: dict[str, tuple[str, str, str]] = {
     "counter": ("431c8094de3c", "51c322a1bfb5", "62da069399a1"),
     "records": ("bbe2c40ce4d5", "3e7d6f5944e0", "a6e68dae2761"),
     "constructors": ("893b5c6c32ec", "5fdd72a9112b", "90501625128b"),
+    "rows": ("01a9a4eda812", "2940fb57599b", "f73eb4be087c"),
     "plain": ("abd6fb3408a0", "cb358dc63a92", "c4183f231521"),
 }
 """The fingerprints of the command, the snapshot and the digest, as version 0.10.0 has computed them."""
