@@ -2,7 +2,7 @@
 
 ``docs/contrib/evaluation.rst`` has the rules.
 
-- ``_processor``, ``_problems``: the processor, and its problems.
+- ``_processor``, ``_problems``, ``_disk_space``: the processor, and its problems.
 - ``_backlog``, ``_evaluator``, ``_leader_draft``, ``_batch``: at the leader, from waiting commands to entries.
 - ``_applying``, ``_dropped``: how every member applies those entries, and builds its indexes.
 - ``_queries``, ``_large_results``, ``_forwarded_queries``: queries, which wait in a backlog, too.
