@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from twisted.logger import Logger
 
 from ..._encoding.raft_types import RaftTypes
 from ..._encoding.refusals import problem_of_reason
 from ...errors import DomainError
 from ._local_member import LocalMember
+from ._signal import Signal
 
 
 class RefusalCheck:
@@ -23,8 +22,8 @@ class RefusalCheck:
         self._log = log
         self._types = types
         self._reported: set[str] = set()
-        self.observer: Callable[[str, str], object] | None = None
-        """Also gets the name of each class that is logged, and its problem."""
+        self.warned = Signal[str, str]()
+        """A refusal was logged. The arguments are the name of its class, and its problem."""
 
     def check(self, error: DomainError, running: RaftTypes) -> None:
         """Check the refusal of a command or a query, which the application with the types ``running`` has raised."""
@@ -45,5 +44,4 @@ class RefusalCheck:
         # The problem may quote a value, and events do not show a field that is called "details".
         text = "node {node} cannot pass on the refusal {refusal} as it was raised, and logs this only once: {details}"
         self._log.warn(text, node=self._me.node_id, refusal=name, details=problem)
-        if self.observer is not None:
-            self.observer(name, problem)
+        self.warned.send(name, problem)
