@@ -118,11 +118,16 @@ def decode_error(status: int, body: bytes, address: str, envelope: Envelope) -> 
 
     :param envelope: the envelope of the request.
     """
-    code, message, attributes = _parse(body)
+    code, _, attributes = _parse(body)
     refusal = _decode_refusal(status, code, attributes, envelope)
     if refusal is not None:
         return refusal
+    return error_of_status(status, body, address)
 
+
+def error_of_status(status: int, body: bytes, address: str) -> ConsensusError:
+    """Return the error for a response that need not come from the peer's node. It only fails the one call."""
+    code, message, _ = _parse(body)
     if status == 413 and not code:
         largest = max(request_limits().values())
         message = f"a proxy in front of it limits the size of requests, and has to allow {largest >> 20} MiB"

@@ -26,7 +26,7 @@ from twisted.web.server import Site
 from tests.kits.network import pki
 from tests.kits.simulated_nodes.node_cluster import log_lines
 from tests.network.http._helpers import GRANTED, FakeNode, Peer, http_response
-from zlayer_consensus.errors import ConfigError, InvalidMessage, PeerRefused, PeerUnreachable
+from zlayer_consensus.errors import ConfigError, InvalidMessage, NodeRemoved, PeerRefused, PeerUnreachable
 from zlayer_consensus.network import (
     HttpNetwork,
     IdentifyRequest,
@@ -36,6 +36,7 @@ from zlayer_consensus.network import (
     request_limits,
 )
 from zlayer_consensus.network._http._headers import identity_headers
+from zlayer_consensus.network._http._proofs import summary_of_reply
 from zlayer_consensus.network._http._token import PeerToken
 from zlayer_consensus.raft import LogId, VoteRequest
 from zlayer_consensus.testing._contracts._log_store import refused
@@ -266,18 +267,33 @@ class ProofTests(AuthenticationCase):
 
     async def test_proof_of_a_reply_holds_for_no_other_request_or_reply(self) -> None:
         token = PeerToken(self.file, self.clock.seconds)
-        proofs = token.prove_reply(b"ab", b"c")
-        self.assertTrue(token.accepts_reply(b"ab", b"c", proofs))
-        for request, reply in ((b"xb", b"c"), (b"ab", b"x"), (b"a", b"bc")):
-            self.assertFalse(token.accepts_reply(request, reply, proofs))
+        parts = {"asked_with": VOTE_PROOF, "status": 200, "body": b"c", "request": b"ab"}
+        proofs = token.prove_reply(summary_of_reply(**parts))
+        self.assertTrue(token.accepts_reply(summary_of_reply(**parts), proofs))
+        others = [{"asked_with": b"0" * 64}, {"status": 410}, {"body": b"x"}, {"request": b"a", "body": b"bc"}]
+        for other in others:
+            self.assertFalse(token.accepts_reply(summary_of_reply(**parts | other), proofs))
 
-    async def test_open_stream_does_not_spare_a_reply_to_identify_its_proof(self) -> None:
-        address = self.listen(raft_site(self.node, self.clock, insecure=True))
+    async def test_refusal_of_a_node_counts_only_with_its_proof(self) -> None:
+        proving, other = self.listen(raft_site(self.node, self.clock, token_file=self.file)), self.site(insecure=True)
+        network, stranger = self.network(OLD), self.listen(other)
+        for attribute in ("reply", "refusal"):  # after the body is read, and before
+            setattr(self.node, attribute, NodeRemoved(ENVELOPE.sender_id))
+            for request in (VOTE, IdentifyRequest(b"")):
+                await refused(self, NodeRemoved, network.call(proving, ENVELOPE, request, 1000))
+                error = await refused(self, PeerUnreachable, network.call(stranger, ENVELOPE, request, 1000))
+                self.assertIn("410", error.reason)
+
+    async def test_stream_opens_only_if_the_response_has_a_proof(self) -> None:
+        self.token_file("server", NEW)
+        address = self.listen(raft_site(self.node, self.clock, token_file=self.file, insecure=True))
         network = self.network(OLD, kind=StreamNetwork)
-        await self.assert_served(network, address)
-        while network.transport(address) != "stream":
-            await deferLater(reactor, 0.001)
-        await self.assert_unproven(network, address)
+        opening = Deferred.fromCoroutine(network._pool.open(address, "control", ENVELOPE))
+        await self.assertFailure(opening, ConnectionError)
+
+        self.token_file("server", NEW, OLD)
+        self.clock.advance(2)
+        await network._pool.open(address, "control", ENVELOPE)
 
     async def test_only_a_members_certificate_spares_a_reply_its_proof(self) -> None:
         address = self.listen(PeerTls(*self.certificate("node-2")).listen(self.site(), reactor))
