@@ -8,6 +8,7 @@ import json
 import subprocess
 import sys
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -59,6 +60,20 @@ class DepotWithOtherDefault(Depot):
     note: Any = "none"
 
 
+@dataclass
+class DepotWithPaths(Depot):
+    """The old commits saved a path as its text."""
+
+    by_colour: dict[Colour, frozenset[Path]] = field(default_factory=dict)
+
+
+@dataclass
+class DepotWithConvertedPath(Depot):
+    """The recorded note is a dict, as if a conversion of the application had made that of the path."""
+
+    note: Path | None = None
+
+
 @implementer(IStateMachine)
 class Chunks:
     """A machine that reads its snapshots itself."""
@@ -82,6 +97,8 @@ def _ignore(state, command):
 TYPED = function_application(Depot(), _ignore)
 UNTYPED = function_application({}, _ignore)
 OTHER_DEFAULT = function_application(DepotWithOtherDefault(), _ignore)
+PATHS = function_application(DepotWithPaths(), _ignore)
+OWN_CONVERSION = function_application(DepotWithConvertedPath(), _ignore)
 VERSION_2 = function_application(Depot(), _ignore, version=2)
 CHUNKS = zc.Application(Chunks)
 
@@ -116,6 +133,12 @@ class EarlyDataTests(RestoringTestCase):
         for state in self.states("typed", "TYPED"):
             self.assertEqual(state, expected)
             self.assertEqual(list(state.places), [2, 1, 3])
+
+    def test_paths_are_converted(self):
+        case = case_of("PATHS")
+        for early in EARLY[:2]:  # the last one has recorded the type, in which these are texts
+            state = replay(case.application, self.convert(case, early / "typed" / "state.backup")[0])
+            self.assertEqual(state.by_colour, {Colour.BLUE: frozenset({Path("a"), Path("b")})})
 
     def test_plain_values_keep_their_types_and_their_order(self):
         inner = {1: {2, 3}, (4, 5): frozenset({b"x"})}
@@ -156,6 +179,12 @@ class EarlyDataTests(RestoringTestCase):
         _, output = self.convert(case_of("OTHER_DEFAULT"), EARLY[2] / "typed" / "state.backup", exit_code=9)
         self.assertIn("state.note has another constant default", output)
 
+    def test_value_with_a_conversion_of_its_own_is_refused_with_the_commit_that_reads_it(self):
+        for early in EARLY[:2]:  # the last one has the present form of values
+            _, output = self.convert(case_of("OWN_CONVERSION"), early / "typed" / "state.backup", exit_code=9)
+            self.assertIn("state.note was saved by a conversion of the application's own", output)
+            self.assertIn(f"The commit {early.name}", output)
+
     def test_application_of_another_version_is_refused(self):
         _, output = self.convert(case_of("VERSION_2"), EARLY[2] / "typed" / "state.backup", exit_code=9)
         self.assertIn("it is at version 1 of its application", output)
@@ -188,6 +217,12 @@ class EarlyDataTests(RestoringTestCase):
             found = self.run_program("convert", directory, path, "--application", PLAIN.reference, exit_code=2)
             self.assertIn(reason, found.output)
         self.assertEqual(fingerprint(self.root), before)
+
+    def test_new_path_that_cannot_be_a_file_is_refused_by_its_name(self):
+        source = EARLY[0] / "plain" / "state.backup"
+        for path in f"{self.root}/missing/new", f"{self.root}/new/":
+            found = self.run_program("convert", source, path, "--application", PLAIN.reference, exit_code=2)
+            self.assertIn(f"{path} cannot be written", found.output)
 
     def test_data_that_a_node_reads_needs_no_conversion(self):
         folder = RELEASES / "0.1.0" / "plain"

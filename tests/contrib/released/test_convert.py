@@ -18,6 +18,7 @@ from tests import ROOT
 from tests.kits.cases.releases import MEMBER, RestoringTestCase
 from tests.kits.recordings.cases import TIMEOUT, unpack
 from tests.kits.recordings.isolated import isolated
+from tests.released._cases import PLAIN
 from zlayer_consensus import blocking
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.kv import blocking as kv_blocking
@@ -98,6 +99,11 @@ class EarlyStoreTests(RestoringTestCase):
     def test_data_of_a_state_machine_is_not_taken_for_a_store(self):
         backup = ROOT / "tests" / "released" / "early" / "718c05c6" / "plain" / "state.backup"
         self.assertIn("does not start with its header", self.convert(STORE, backup, exit_code=9)[1])
+
+    def test_snapshot_with_files_is_refused_for_a_state_machine(self):
+        _, output = self.convert(PLAIN, EARLY[1] / "kv-files" / "state.backup", exit_code=9)
+        self.assertIn("its snapshot has files", output)
+        self.assertIn("The commit f49ea783", output)
 
     def test_store_is_not_taken_for_a_class(self):
         for kind in "class", "database":

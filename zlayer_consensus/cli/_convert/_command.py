@@ -136,6 +136,10 @@ def convert_command(source: str, path: str, name: str, out: Output) -> None:
     """
     if os.path.lexists(path):
         raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)
+    parent = os.path.dirname(path) or "."
+    if not os.path.isdir(parent):
+        raise CommandFailed(f"{path} cannot be written: there is no directory {parent}", ExitCode.CONFIGURATION)
+
     beside = os.path.dirname(os.path.realpath(path))
     if os.path.commonpath([beside, os.path.realpath(source)]) == os.path.realpath(source):
         raise CommandFailed(f"{path} is inside {source}, which has to stay as it is", ExitCode.CONFIGURATION)

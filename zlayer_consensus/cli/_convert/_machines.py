@@ -115,7 +115,9 @@ def _wire(value: Any, shape: Shape, position: int, path: str) -> Any:
         return {name: inner(item, nodes[name], f".{name}") for name, item in value.items()}
     if kind in ("any", "union", "enum", "flag", "literal"):
         return wrap(value, 0, Walk())
-    if kind == "custom":
+    if kind == "custom":  # in a state, only a path has this kind
+        if type(value) is str:
+            return value
         raise ValueError(f"{path} was saved by a conversion of the application's own")
 
     if kind in ("dict", "Counter") and _is_mapping(value):
