@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Any, Final
 
 from ..._encoding import cbor
@@ -14,12 +15,15 @@ _SHOWN_BYTES: Final = 1024
 """Longer calls are not decoded, because their text is made on the event loop."""
 
 
-def call_text(call: bytes) -> str:
-    """Return a stored call with plain values for its arguments, or with their size if they are large."""
+def call_text(call: bytes, hidden: Container[str] = ()) -> str:
+    """Return a stored call with plain values for its arguments, or with their size if they are large.
+
+    :param hidden: the names of the arguments whose values are left out.
+    """
     if len(call) > _SHOWN_BYTES:
         return f"{method_in(call)}(<{len(call):,} bytes>)"
     [(name, arguments)] = without_types(call).items()
-    listed = ", ".join(f"{key}={value!r}" for key, value in arguments.items())
+    listed = ", ".join(f"{key}=..." if key in hidden else f"{key}={value!r}" for key, value in arguments.items())
     return f"{name}({listed})"
 
 

@@ -7,9 +7,11 @@ from hashlib import sha256
 from itertools import islice
 from typing import Any, Final
 
+from ..._encoding.excluding_types import can_exclude
 from ..._encoding.method_calls import method_in
 from ...errors import DomainError
 from ._encoded_calls import call_text
+from ._methods import Method
 from ._records import HELD_MS, PAUSE, RETURNED, SCHEDULE, TASK, TIMER, Records, StoredCall, task_id
 from ._running import StoredCalls
 from ._schedules import NEVER_MS, Schedule
@@ -25,10 +27,16 @@ def id_of(key: bytes) -> str:
 
 
 def list_calls(
-    records: Records, now_ms: tuple[int, int], method: str, only_failing: bool, part: slice
+    records: Records,
+    methods: Mapping[str, Method],
+    now_ms: tuple[int, int],
+    method: str,
+    only_failing: bool,
+    part: slice,
 ) -> Iterator[dict[str, Any]]:
     """Yield the JSON object of each group of stored calls. The time that this takes depends only on ``part``.
 
+    :param methods: those of the class. An argument is not shown if it can have a field that pydantic excludes.
     :param now_ms: the cluster time, and that of the wall clock.
     :param method: empty for all.
     :param part: which calls of each group to show, in the order of their deadlines, or of their failures.
@@ -41,14 +49,17 @@ def list_calls(
             keys = list(islice(calls.errors, part.start, part.stop))
         else:
             keys = [key for _, key in calls.due.islice(part.start, part.stop)]
-        shown = [_listed(key, StoredCall.decode(records.items[key]), now_ms[is_by_wall_clock]) for key in keys]
+
+        hints = methods[name].hints if name in methods else {}
+        hidden = {argument for argument, hint in hints.items() if can_exclude(hint)}
+        shown = [_listed(key, StoredCall.decode(records.items[key]), now_ms[is_by_wall_clock], hidden) for key in keys]
         yield {"type": _KINDS[kind], "method": name, "total": total, "calls": shown}
 
 
-def _listed(key: bytes, stored: StoredCall, now_ms: int) -> dict[str, Any]:
+def _listed(key: bytes, stored: StoredCall, now_ms: int, hidden: set[str]) -> dict[str, Any]:
     return {
         "id": id_of(key),
-        "call": call_text(stored.call),
+        "call": call_text(stored.call, hidden),
         "due_seconds": (stored.due_ms - now_ms) / 1000,
         "held": stored.due_ms == HELD_MS,
         "failures": stored.failures,
