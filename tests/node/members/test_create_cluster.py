@@ -107,7 +107,7 @@ class CreateClusterTests(SynchronousTestCase):
         node = self.start(2, (1,))
         self.cluster.until(lambda: bool(problems_of(node, "not_member")))
 
-        with mock.patch.object(parts(leader).core_messages, "send"):  # so the node gets no entries
+        with mock.patch.object(parts(leader).peers, "call", lambda *_: Deferred()):  # so the node gets no entries
             self.cluster.result(leader.add_learner(2, node.peer_address, blocking=False))
             self.cluster.until(lambda: bool(node.cluster_id))
         self.assertEqual((node.metrics().last.index, problems_of(node, "not_member")), (0, {}))
