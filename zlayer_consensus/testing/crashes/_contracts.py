@@ -125,7 +125,7 @@ class LogStoreCrashContract(_Crashes):
         self.crash_script("stops")
 
     def test_run_ids_stay_consistent_after_crash(self) -> None:
-        """Each run has a higher start count than all before, and the saved run ids are the old or the new ones."""
+        """A run has a higher start count than all saved ones, and the known run ids are the old or the new ones."""
         files = SimulatedFileSystem()
         run_id = NO_RUN_ID
         heard = [dict[bytes, RunId]()]
@@ -134,10 +134,10 @@ class LogStoreCrashContract(_Crashes):
         for count in range(1, 4):
             log = self.make_log(files, GatedExecutor())
             outcome(log.open())
-            run_id = log.run_id
             news = {b"p" * 16: RunId(count, b"%08d" % count)}
             heard = [*heard, news]
             outcome(log.save_run_ids(news))
+            run_id = log.run_id
             heard = [news]
             outcome(log.close())
         torn = 0

@@ -26,8 +26,8 @@ from zlayer_consensus.contrib.replicated.sqlite._writer import Writer
 from ._releases import Seats
 
 
-def run(*arguments: object, code: int = 0, address: str = "") -> Result:
-    found = CliRunner().invoke(program, [*map(str, arguments)], env={"ZCONSENSUS_ENDPOINTS": address or None})
+def run(*arguments: object, code: int = 0, address: str = "", stdin: bytes = b"") -> Result:
+    found = CliRunner().invoke(program, [*map(str, arguments)], stdin, env={"ZCONSENSUS_ENDPOINTS": address or None})
     assert found.exit_code == code, found.output
     return found
 
@@ -38,8 +38,8 @@ class Operator:
     def __init__(self, address: str) -> None:
         self._address = address
 
-    def __call__(self, *arguments: object, code: int = 0) -> Result:
-        return run(*arguments, code=code, address=self._address)
+    def __call__(self, *arguments: object, code: int = 0, stdin: bytes = b"") -> Result:
+        return run(*arguments, code=code, address=self._address, stdin=stdin)
 
     def objects(self, *arguments: object) -> list[Any]:
         return [json.loads(line) for line in self(*arguments, "--json").stdout.splitlines()]
@@ -130,6 +130,15 @@ def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> N
         assert [each["key"] for each in depot.objects("replicated", "fields", name)] == [
             str(each) for each in range(1104)
         ]
+
+
+@pytest.mark.slow
+def test_sql_on_standard_input_is_utf_8_with_or_without_a_byte_order_mark(operator: Operator) -> None:
+    insert = "INSERT INTO notes VALUES ('Zoë');\r\n"
+    refused = operator("replicated", "sql", "--write", "-", stdin=insert.encode("cp1252"), code=2)
+    assert "standard input is not UTF-8" in refused.stderr
+    operator("replicated", "sql", "--write", "-", stdin=insert.encode("utf-8-sig"))
+    assert operator.notes() == ["Zoë"]
 
 
 @pytest.mark.slow
