@@ -1,0 +1,66 @@
+"""What a caller in JSON is told about a value that does not fit its field."""
+
+from dataclasses import dataclass
+from datetime import date, datetime, time, timedelta
+
+import attrs
+import pytest
+
+from zlayer_consensus import ConversionError, declare_raft_types
+
+
+@dataclass(frozen=True)
+class Guest:
+    age: int
+
+
+@dataclass(frozen=True)
+class Book:
+    start: datetime
+    seats: int
+    guests: list[Guest]
+
+    def __post_init__(self):
+        if self.start.hour < 8 or self.seats < 1 or any(each.age < 18 for each in self.guests):
+            raise ValueError("that cannot be booked")
+
+
+BOOK = {"start": "2027-02-01T09:00:00Z", "seats": 1, "guests": [{"age": 30}]}
+
+
+def refusal_of(kind, value):
+    codec = declare_raft_types(kind).request_codec
+    with pytest.raises(ConversionError) as caught:
+        codec.encode(codec.from_json(value))
+    return str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("mistake", "text"),
+    [
+        ({"start": "2027-02-01T09:00Z"}, "request.start: expected datetime, got str"),
+        ({"seats": "2"}, "request.seats: expected int, got str"),
+        ({"guests": [{"age": None}]}, "request.guests[0].age: expected int, got None"),
+    ],
+)
+def test_field_of_the_wrong_type_is_named_instead_of_the_constructor_that_trips_over_it(mistake, text):
+    assert text in refusal_of(Book, {"Book": BOOK | mistake})
+
+
+def test_constructor_is_named_if_the_types_are_right():
+    refusal = refusal_of(Book, {"Book": BOOK | {"seats": 0}})
+    assert "the constructor of Book raised ValueError: that cannot be booked" in refusal
+
+
+def test_constructor_may_convert_a_value_of_another_type():
+    @attrs.frozen
+    class Add:
+        count: int = attrs.field(converter=int)
+
+    assert declare_raft_types(Add).request_codec.from_json({"Add": {"count": "2"}}) == Add(2)
+
+
+@pytest.mark.parametrize("kind", [datetime, date, time, timedelta, datetime | None])
+def test_refusal_of_a_time_has_an_example_that_is_accepted(kind):
+    _, example, _ = refusal_of(kind, "soon").split('"')
+    assert isinstance(declare_raft_types(kind).request_codec.from_json(example), kind)
