@@ -216,6 +216,9 @@ class StandingAsideTests(ProcessesTestCase):
         for node_id in (2, 3):
             await self.client_at(node_id).snapshot()
         self.assertEqual(await self.total_in_backup(1, "--stale"), 1)
+        for node_id, is_noted in ((1, True), (2, False)):
+            done = await self.command("backup", "--stale", f"{self.cluster.directory}/{node_id}.noted", at=node_id)
+            self.assertEqual((done.returncode, "this node stands aside" in done.stderr), (0, is_noted))
 
         self.configure(1, "digest_interval = 0.2", "digest_interval = 0")
         await self.restart(1, "GOOD")

@@ -102,6 +102,17 @@ def _from_cluster(remote: Remote, stale: bool, out: Output, write: _Write) -> No
         raise
 
 
+def _note_standing_aside(remote: Remote, out: Output) -> None:
+    """Say so if the member that has given a stale backup stands aside."""
+    with suppress(CommandFailed):  # the backup is complete, even if the member has stopped since
+        status = remote.ask(lambda client: client.at(remote.addresses[0]).status())
+        if any(each.kind == "stands_aside" for each in status.problems):
+            out.note(
+                "this node stands aside, because its state differs from that of a majority. Restore this backup only "
+                "if the node is right. If it is wrong, replace it: it has now saved that state, so a restart keeps it"
+            )
+
+
 def _require_stores(directory: DataDirectory) -> None:
     """Refuse a directory whose backup would lack data that is intact elsewhere.
 
@@ -392,6 +403,8 @@ def backup_command(
         source = partial(_back_up_history, found, first)
     # If the backup goes to standard output, messages go to standard error.
     code = take(source, path, out.on(sys.stderr) if path == "-" else out)
+    if stale:
+        _note_standing_aside(remote, out)
     if found is not None:
         _note_difference(found, out)
     if found is not None and not found.has_log:
