@@ -20,7 +20,7 @@ FIRST, SECOND, THIRD = map(example, ("stock", "stock_v2", "stock_v3"))
 
 
 def blocks(language: str) -> list[str]:
-    page = PAGES["machine-changes"].read_text(encoding="utf-8")
+    page = PAGES["releases"].read_text(encoding="utf-8")
     found = re.findall(rf"(?m)^\.\. code-block:: {language}\n((?:\n|   .*\n)+)", page)
     return [textwrap.dedent(each).strip("\n") + "\n" for each in found]
 

@@ -186,7 +186,7 @@ class DocumentedCommandTests(PagesTestCase):
         self.paste("index", {"word_count.py": code}, {})
 
     def test_toolkit_tutorial_works_when_it_is_followed_word_for_word(self) -> None:
-        text = PAGES["toolkit"].read_text(encoding="utf-8")
+        text = PAGES["tutorial"].read_text(encoding="utf-8")
         block = r"\n\n((?:   .*\n|\n)+)"
         files = {name: dedent(code) for name, code in re.findall(rf"as\s``(\S+)``:\n\n.*python{block}", text)}
         durable, bug, fix = (dedent(each).strip("\n") + "\n" for each in re.findall(f"code-block:: diff{block}", text))
@@ -198,7 +198,7 @@ class DocumentedCommandTests(PagesTestCase):
             "kill $(jobs -p); wait": "cat *.log >earlier.log; cp bug.py stock.py",  # the restart empties the logs
             "zconsensus log replay cluster/node-1/data --application stock:application --state": "cp fix.py stock.py",
         }
-        printed = self.paste("toolkit", files, meanwhile)
+        printed = self.paste("tutorial", files, meanwhile)
         expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$", "^7$", "^KeyError", "^2$"]
         self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 

@@ -14,7 +14,7 @@ from ._cluster import ClusterMethods
 class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods, Calls[Request, Response]):
     """An :class:`~zlayer_consensus.client.ApplicationClient` whose methods block. Threads can share it.
 
-    It connects at the first call. ``with`` closes it. The example uses ``stock.py`` from :doc:`/tutorials/toolkit`.
+    It connects at the first call. ``with`` closes it. The example uses ``stock.py`` from :doc:`/ship/tutorial`.
 
     >>> with Cluster(stock.application) as cluster:
     ...     client = cluster.client()  # outside a test: ApplicationClient(stock.application, ["node1:8000"])
