@@ -1,4 +1,4 @@
-"""Tests of the programs in docs/howto/recipes.rst."""
+"""Tests of the programs in docs/application/recipes.rst."""
 
 from __future__ import annotations
 
