@@ -3,7 +3,7 @@ A state machine with a million mutable dataclasses, under load and with default 
 
 It goes through snapshots, a backup, a deploy with its digests and a new version, a kill of the leader, and a new
 member. No call may fail, and no election may happen without a cause. The times that the run reports are those of
-docs/operate/size.rst. With ``--nodes-of``, the nodes run the code of another checkout, for a comparison.
+the page on performance. With ``--nodes-of``, the nodes run the code of another checkout, for a comparison.
 
 ``python -m tests.acceptance.large_state --objects 1000000``
 """
