@@ -15,7 +15,7 @@ from ._measure import Row
 __all__ = ["contest_cells", "find_row", "pages"]
 
 _README: Final = ROOT / "README.md"
-_MANUAL_PAGES: Final = (ROOT / "docs/ship/tutorial.rst", ROOT / "docs/concepts/performance.rst")
+_MANUAL_PAGES: Final = (ROOT / "docs/concepts/performance.rst",)
 """The pages that say how much faster streams are."""
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
