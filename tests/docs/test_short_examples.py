@@ -38,7 +38,8 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
         folders = re.findall(r"(?m)^``([\w/]+)/``.*\n((?:   .*\n)+)", index)
         named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"\* ``(\S+)``", lines)]
         self.assertTrue(named)
-        self.assertEqual(sorted(named), sorted(PROGRAMS.values()))
+        of_the_toolkit = [path for path in PROGRAMS.values() if not path.is_relative_to(EXAMPLES / "contrib")]
+        self.assertEqual(sorted(named), sorted(of_the_toolkit))
 
     def test_examples_that_pages_name_exist(self) -> None:
         named = {EXAMPLES / each for each in re.findall(r"\bexamples/([\w/]+\.\w+)", self.pages)}

@@ -84,7 +84,7 @@ def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str
 class PagesTestCase(SynchronousTestCase):
     """Each test runs the commands of some pages, one page after the other, on the same machine."""
 
-    def follow(self, *pages: str, before: str = "", meanwhile: Mapping[str, str] | None = None) -> None:
+    def follow(self, *pages: str | Path, before: str = "", meanwhile: Mapping[str, str] | None = None) -> None:
         """Run the commands of pages, and compare their output with what the pages show.
 
         :param before: setup commands.

@@ -26,17 +26,24 @@ def _pages() -> dict[str, Path]:
 PAGES = _pages()
 
 
-def blocks(page: str) -> Iterator[tuple[str, str]]:
+def blocks(page: str | Path) -> Iterator[tuple[str, str]]:
     """Yield the language of each shell block, ``sh`` or ``console``, and its text.
 
     :param page: the name of a page. ``NAME before LABEL`` and ``NAME from LABEL`` select a part of it.
+        A file outside the manual is given by its path.
     """
-    name, *part = page.split()
-    text = PAGES[name].read_text(encoding="utf-8")
+    if isinstance(page, Path):
+        path = page
+        part = []
+    else:
+        name, *part = page.split()
+        path = PAGES[name]
+
+    text = path.read_text(encoding="utf-8")
     if part:
         side, label = part
         text = text.split(f".. _{label}:")[("before", "from").index(side)]
-    if page == "README":
+    if path.suffix == ".md":
         yield from re.findall(r"(?ms)^```(sh|console)\n(.*?)^```", text)
         return
     start = r"(?m)^( *)(?:\.\. code-block:: (console)|(?!\.\. )(?:.*[^:\n])?::)\n\n"
@@ -44,7 +51,7 @@ def blocks(page: str) -> Iterator[tuple[str, str]]:
         yield language or "sh", dedent(block).strip() + "\n"
 
 
-def examples(page: str) -> Iterator[tuple[str, str]]:
+def examples(page: str | Path) -> Iterator[tuple[str, str]]:
     """Yield each command or block of commands, and the output that the page shows for it."""
     for language, block in blocks(page):
         if language == "sh":

@@ -87,7 +87,8 @@ class DocumentedCommandTests(PagesTestCase):
         self.follow("contrib/command-line", before=before)
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
-        self.follow("bundled-examples", before=f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/contrib/*/*.py .")
+        before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/contrib/*/*.py ."
+        self.follow(ROOT / "examples" / "contrib" / "README.md", before=before)
 
     def test_every_page_with_commands_has_a_test(self) -> None:
         pages = [name for name, path in PAGES.items() if is_of_contrib(path)]

@@ -19,13 +19,23 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests import DOCS
 from tests.contrib.kits.kv.fake_cluster import StoreClientTestCase
 from tests.kits.cases.example_sites import ErrorHandlerCases
-from tests.kits.examples import EXAMPLES, example
+from tests.kits.examples import EXAMPLES, PROGRAMS, example
 from tests.kits.simulated_nodes.disasters import back_up, restore
 from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from zlayer_consensus import Application
 from zlayer_consensus.contrib.replicated import command
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
+
+
+class ReadmeTests(SynchronousTestCase):
+    def test_every_example_is_named_once_under_its_folder(self) -> None:
+        home = EXAMPLES / "contrib"
+        text = (home / "README.md").read_text(encoding="utf-8")
+        folders = re.findall(r"(?m)^## `(\w+)/`.*\n\n((?:.+\n)+)", text)
+        named = [home / folder / name for folder, lines in folders for name in re.findall(r"(?m)^- `(\S+)`", lines)]
+        self.assertTrue(named)
+        self.assertEqual(sorted(named), sorted(path for path in PROGRAMS.values() if path.is_relative_to(home)))
 
 
 class ExamplesOfTestsTests(SynchronousTestCase):
