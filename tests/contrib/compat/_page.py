@@ -1,4 +1,4 @@
-"""The commands of the documentation that start programs which were written for etcd."""
+"""The commands of the pages in this folder, and of the manual, that start programs which were written for etcd."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from tests.kits.shell_blocks import examples
 from ._control_plane import PROGRAMS
 from ._environment import ENVIRONMENT, Failed
 from ._patroni import SANDBOX
+
+_HERE = Path(__file__).parent
 
 TIMEOUT = 600
 """Seconds for all commands of a page. They take about 100."""
@@ -54,11 +56,11 @@ def _run(commands: list[str], directory: Path) -> str:
 
 
 def follow_postgresql(directory: Path) -> str:
-    """Run the section "On one machine" of ``docs/contrib/postgresql.rst``.
+    """Run the section "On one machine" of ``postgresql.rst``.
 
     :raises Failed: if a command fails, or a row is missing after the failover.
     """
-    commands = [command for command, _ in examples("postgresql")]
+    commands = [command for command, _ in examples(_HERE / "postgresql.rst")]
     start, end = (number for number, command in enumerate(commands) if command.startswith("export PATH="))
     lines = []
     for command in commands[start:end]:
@@ -73,11 +75,12 @@ def follow_postgresql(directory: Path) -> str:
 
 
 def follow_etcd(directory: Path) -> str:
-    """Run the commands of ``docs/contrib/etcd.rst`` for Kubernetes and for moving keys, but install no programs.
+    """Run the commands of ``kubernetes.rst``, and those of the manual for moving keys, but install no programs.
 
     :raises Failed: if a command fails, or the output lacks an object or a key.
     """
-    commands = [command for command, _ in examples("etcd") if not command.startswith("python3 -m venv")]
+    shown = [*examples(_HERE / "kubernetes.rst"), *examples("etcd from moving-keys")]
+    commands = [command for command, _ in shown if not command.startswith("python3 -m venv")]
     lines = [f"export PATH={sys.prefix}/bin:{PROGRAMS}:$PATH"]
     *kubernetes, move, check, move_back = commands
     count = "echo {0}: $({0} get --prefix '' --print-value-only | grep -c old)"

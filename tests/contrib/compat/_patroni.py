@@ -1,4 +1,4 @@
-"""Patroni with two PostgreSQL servers, configured as in ``docs/contrib/postgresql.rst``, through a series of failures.
+"""Patroni with two PostgreSQL servers, configured as in ``postgresql.rst``, through a series of failures.
 
 A client inserts rows all the time. In each step, the leader of the store is killed, too. No acknowledged row may be
 lost, and the primary may change only when a step calls for it.

@@ -1,6 +1,6 @@
 """Random requests of etcd's JSON protocol.
 
-They avoid only what ``docs/contrib/etcd-protocol.rst`` lists as a difference. A request is first built from Python's
+They avoid only what ``docs/contrib/etcd.rst`` lists as a difference. A request is first built from Python's
 types, and then written in one of the many ways that the protocol allows, or with a mistake.
 """
 

@@ -75,7 +75,7 @@ class DocumentedCommandTests(PagesTestCase):
 
     def test_http_requests_get_the_documented_responses(self) -> None:
         before = f"{plain_nodes('kv')}cp {ROOT}/examples/contrib/store/next_number.py ."
-        self.follow("store-http-api", "etcd-protocol", "keys", before=before)
+        self.follow("store-http-api", "etcd before moving-keys", "keys", before=before)
 
     def test_commands_of_the_store_print_the_documented_output(self) -> None:
         before = f"""trap '{STOP}' EXIT
