@@ -12,7 +12,10 @@ from zlayer_consensus.node._base import _problems
 
 
 class ProblemTests(SynchronousTestCase):
-    def test_documentation_lists_every_problem_kind_with_its_exit_code(self) -> None:
+    def test_every_problem_of_the_store_is_listed_with_its_exit_code(self) -> None:
+        self.assertEqual(documented(DOCS / "contrib" / "store-operation.rst"), declared(_reports))
+
+    def test_every_problem_of_a_class_is_listed_with_its_exit_code(self) -> None:
         of_the_node = declared(_problems)
-        expected = declared(class_problems, _reports) | {name: of_the_node[name] for name in ONLY_FOR_CONTRIB}
+        expected = declared(class_problems) | {name: of_the_node[name] for name in ONLY_FOR_CONTRIB}
         self.assertEqual(documented(DOCS / "contrib" / "bundled-problems.rst"), expected)

@@ -75,7 +75,7 @@ class DocumentedCommandTests(PagesTestCase):
 
     def test_http_requests_get_the_documented_responses(self) -> None:
         before = f"{plain_nodes('kv')}cp {ROOT}/examples/contrib/store/next_number.py ."
-        self.follow("store-http-api", "etcd before moving-keys", "store from store-client", before=before)
+        self.follow("store-reference from store-routes", "etcd before moving-keys", "store from store-client", before=before)
 
     def test_commands_of_the_store_print_the_documented_output(self) -> None:
         before = f"""trap '{STOP}' EXIT
@@ -84,7 +84,7 @@ class DocumentedCommandTests(PagesTestCase):
             zconsensus kv put greeting hello
             echo logo >logo.png
         """
-        self.follow("contrib/command-line", "coordination", before=before)
+        self.follow("store-reference before store-routes", "coordination", before=before)
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/contrib/*/*.py ."

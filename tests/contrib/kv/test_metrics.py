@@ -1,6 +1,6 @@
 """Tests for the store's Prometheus metrics, and for their list in the documentation.
 
-``python -m tests.contrib.kv.test_metrics`` writes the list into ``docs/contrib/store-metrics.rst``.
+``python -m tests.contrib.kv.test_metrics`` writes the list into ``docs/contrib/store-reference.rst``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
 from zlayer_consensus.errors import DomainError
 
-PAGE = DOCS / "contrib" / "store-metrics.rst"
+PAGE = DOCS / "contrib" / "store-reference.rst"
 
 
 class ClusterTests(MetricsTestCase):
@@ -91,7 +91,7 @@ class DocumentationTests(SynchronousTestCase):
         text = PAGE.read_text(encoding="utf-8")
         self.assertTrue(
             text.endswith(table(families())),
-            "docs/contrib/store-metrics.rst is out of date: run python -m tests.contrib.kv.test_metrics",
+            "docs/contrib/store-reference.rst is out of date: run python -m tests.contrib.kv.test_metrics",
         )
 
 

@@ -96,5 +96,5 @@ def table(families: Iterable[Metric]) -> str:
 def write_table(page: Path, families: Iterable[Metric]) -> None:
     """Replace the list at the end of a page."""
     text = page.read_text(encoding="utf-8")
-    start = text.index(_TABLE.partition("\n")[0])
+    start = text.rindex(_TABLE.partition("\n")[0])
     page.write_text(text[:start] + table(families), encoding="utf-8")

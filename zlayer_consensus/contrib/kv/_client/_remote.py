@@ -35,7 +35,7 @@ class KeyValueClient(BaseKeyValueClient, ClusterClient):
     applied at most once; if the client cannot determine whether it was applied, it fails with
     :exc:`~zlayer_consensus.errors.OutcomeUnknown`. Cancelling a Deferred stops waiting, but a write may still be
     applied. What the store refuses fails with :exc:`~zlayer_consensus.errors.DomainError`, whose ``reason`` is one of
-    the codes in :doc:`/contrib/store-http-api`.
+    the codes in :ref:`the store's reference <store-errors>`.
 
     It also has the behaviour, the methods and the parameters of a :class:`~zlayer_consensus.client.ClusterClient`.
 
