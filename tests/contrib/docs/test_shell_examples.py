@@ -71,7 +71,7 @@ class DocumentedCommandTests(PagesTestCase):
             zconsensus dev seats:Seats >dev.log &
             until grep -q 'is ready' dev.log; do sleep 0.2; done
         """
-        self.follow("class-clients", before=before)
+        self.follow("classes", before=before)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
         before = f"{plain_nodes('kv')}cp {ROOT}/examples/contrib/store/next_number.py ."
