@@ -1,6 +1,6 @@
 """The metrics that only a node with a class has.
 
-``python -m tests.contrib.replicated.test_metrics`` writes their list into ``docs/contrib/class-metrics.rst``.
+``python -m tests.contrib.replicated.test_metrics`` writes their list into ``docs/contrib/class-reference.rst``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._api._monitoring._metrics import NodeCollector
 from zlayer_consensus.status import ReleaseStatus, Status, TaskStatus
 
-PAGE = DOCS / "contrib" / "class-metrics.rst"
+PAGE = DOCS / "contrib" / "class-reference.rst"
 
 
 def collected(status: Status) -> list[Metric]:
@@ -47,7 +47,7 @@ class DocumentationTests(SynchronousTestCase):
     def test_documented_metrics_are_up_to_date(self) -> None:
         self.assertTrue(
             PAGE.read_text(encoding="utf-8").endswith(table(families())),
-            "docs/contrib/class-metrics.rst is out of date: run python -m tests.contrib.replicated.test_metrics",
+            "docs/contrib/class-reference.rst is out of date: run python -m tests.contrib.replicated.test_metrics",
         )
 
 
