@@ -18,4 +18,4 @@ class ProblemTests(SynchronousTestCase):
     def test_every_problem_of_a_class_is_listed_with_its_exit_code(self) -> None:
         of_the_node = declared(_problems)
         expected = declared(class_problems) | {name: of_the_node[name] for name in ONLY_FOR_CONTRIB}
-        self.assertEqual(documented(DOCS / "contrib" / "bundled-problems.rst"), expected)
+        self.assertEqual(documented(DOCS / "contrib" / "class-operation.rst"), expected)

@@ -85,5 +85,5 @@ def _times_with_offsets(writer: Writer) -> Iterator[str]:
             if writer.run(f"SELECT 1 FROM {quoted(table)} WHERE {condition} LIMIT 1"):
                 yield (
                     f"{table}.{column} has times that are not in UTC, which a datetime in a parameter no longer "
-                    "matches; docs/contrib/old-classes.rst has the migration for them"
+                    "matches; docs/contrib/class-operation.rst has the migration for them"
                 )
