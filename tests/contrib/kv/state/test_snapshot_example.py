@@ -1,4 +1,4 @@
-"""The code writes and reads exactly the bytes of the example in docs/contrib/bundled-formats.rst."""
+"""The code writes and reads exactly the bytes of the example in docs/contrib/formats.rst."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zlayer_consensus.storage import ApplyContext, FileStateMachine, InlineExecu
 from zlayer_consensus.testing import SimulatedFileSystem
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
-PAGE = DOCS / "contrib" / "bundled-formats.rst"
+PAGE = DOCS / "contrib" / "formats.rst"
 HEX = re.compile(r"^ +((?:(?:[0-9a-f]{2})+ ?)+)", re.MULTILINE)
 
 

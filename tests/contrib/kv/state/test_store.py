@@ -300,7 +300,7 @@ class StoreTests(SynchronousTestCase):
 
 
 def keys_of(block: bytes) -> Iterator[bytes]:
-    """Read a block of keys as docs/contrib/bundled-formats.rst describes it."""
+    """Read a block of keys as docs/contrib/formats.rst describes it."""
     at = 1
     while at < len(block):
         key_size, record_size = struct.unpack_from("<II", block, at)

@@ -23,7 +23,7 @@ from .._index import DeclaredIndex, Entry, Lookup
 from ._indexes import Indexes
 
 Change: TypeAlias = list[Any]
-"""One of the following kinds, the name of a field, and arguments; see ``docs/contrib/bundled-formats.rst``."""
+"""One of the following kinds, the name of a field, and arguments; see ``docs/contrib/formats.rst``."""
 SHAPE, DROP, VALUE, TABLE, PUT, DELETE, SEQUENCE, EDIT, RECORDS = range(1, 10)
 
 Edit: TypeAlias = tuple[int, int, list[bytes]]
