@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from benchmarks._measure import OURS, Row
 from benchmarks._readme import contest_cells, find_row
-from benchmarks._report import CLUSTER, LATENCIES, MEMORY, Column, as_csv
+from benchmarks._report import CLUSTER, LATENCIES, MEMORY, Column
 
 from ._chart import Panel, draw
 from ._payments import CALLERS, WORKERS
@@ -188,8 +188,8 @@ def beside_services(results: Mapping[str, Any]) -> list[list[str]]:
     ]
 
 
-def summary(results: Mapping[str, Sequence[Row]]) -> str:
-    """Return our throughput as a multiple of etcd's, by the number of requests at a time."""
+def summary(results: Mapping[str, Sequence[Row]]) -> list[list[str]]:
+    """Return our throughput as a multiple of etcd's, by the number of requests at a time, with the headings."""
     ours: dict[tuple[str, int], float] = {}
     lines: dict[tuple[str, str], dict[int, str]] = {}
     for part in SUMMARIZED:
@@ -206,7 +206,7 @@ def summary(results: Mapping[str, Sequence[Row]]) -> str:
                 lines.setdefault((what, row["cluster"]), {})[case[1]] = f"{ours[case] / row['per_second']:.2f}"
     counts = sorted({count for line in lines.values() for count in line})
     rows = [[*names, *(line.get(count, "–") for count in counts)] for names, line in lines.items()]
-    return as_csv(["request", "compared with", *(f"{count} at a time" for count in counts)], rows)
+    return [["request", "compared with", *(f"{count} at a time" for count in counts)], *rows]
 
 
 def _lines(rows: Sequence[Row], across: str, up: str) -> dict[str, list[tuple[float, float]]]:

@@ -10,8 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks._figures import machine_list, simple_table, with_figures
 from benchmarks._measure import ENCRYPTED, OURS, Row
-from benchmarks._report import as_csv
+from benchmarks._report import cells
 from benchmarks._suite import Suite
 from tests import ROOT
 from tests.contrib.kits.real_nodes.clusters import Store
@@ -36,8 +37,9 @@ from ._wan import measure_wan, missing_wan
 
 __all__ = ["FullSuite"]
 
-_SERVICES: Final = ROOT / "docs/contrib/services.csv"
-"""The summary of the bundled applications beside PostgreSQL and etcd."""
+_PAGE: Final = ROOT / "docs/contrib/contrib-performance.rst"
+_IN_PAGE: Final = ("payments", "reads", "callers", "proposals", "overload", "indexes")
+"""The parts whose tables are written into that page."""
 
 
 class FullSuite(Suite):
@@ -116,12 +118,29 @@ class FullSuite(Suite):
         for part, chart in CHARTS.items():
             rows = results.get(part, {}).get("rows")
             files[f"{part}.svg"] = chart(rows) if rows else '<svg xmlns="http://www.w3.org/2000/svg"/>\n'
-        files["summary.csv"] = summary({part: found["rows"] for part, found in results.items()})
+        for part in _IN_PAGE:
+            del files[f"{part}.csv"]
         return files
 
     def pages(self, results: Mapping[str, Any]) -> dict[Path, str]:
-        headings, *rows = beside_services(results)
-        return {**super().pages(results), _SERVICES: as_csv(headings, rows)}
+        return {**super().pages(results), _PAGE: _page(results)}
+
+
+def _page(results: Mapping[str, Any]) -> str:
+    """Return contrib's page on performance, with the figures of these results."""
+    tables = {
+        "services": beside_services(results),
+        "summary": summary({part: results[part]["rows"] for part in SUMMARIZED}),
+    }
+    for part in _IN_PAGE:
+        columns = TABLES[part]
+        headings = [column.heading for column in columns]
+        tables[part] = [headings, *(cells(columns, row) for row in results[part]["rows"])]
+
+    text = _PAGE.read_text(encoding="utf-8")
+    for name, (headings, *rows) in tables.items():
+        text = with_figures(text, name, simple_table(headings, rows))
+    return with_figures(text, "machines", machine_list(results, (*_IN_PAGE, *SUMMARIZED, "kills", "idle")))
 
 
 @contextmanager

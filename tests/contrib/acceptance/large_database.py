@@ -1,8 +1,8 @@
 """
 A database of gigabytes goes through a deploy, a backup and a member's absence, under load and with default settings.
 
-No call may fail, and no snapshot may be transferred. In the end, a fourth member is added. The times that the run
-reports are those of docs/operate/size.rst. It takes 25 times the size of the database on the disk.
+No call may fail, and no snapshot may be transferred. In the end, a fourth member is added. The run reports how long
+each step takes. It needs 25 times the size of the database on the disk.
 
 ``python -m tests.contrib.acceptance.large_database --gigabytes 2``
 """
