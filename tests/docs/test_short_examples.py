@@ -44,7 +44,7 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
     def test_examples_that_pages_name_exist(self) -> None:
         named = {EXAMPLES / each for each in re.findall(r"\bexamples/([\w/]+\.\w+)", self.pages)}
         self.assertTrue(named)
-        self.assertEqual(named - set(PROGRAMS.values()), set())
+        self.assertEqual([path for path in named if not path.is_file()], [])
 
 
 class ThreeCoresExampleTests(SynchronousTestCase):

@@ -15,12 +15,8 @@ def is_of_contrib(page: Path) -> bool:
 
 
 def _pages() -> dict[str, Path]:
-    """Return the pages by their names. One of contrib that has the name of another page is ``contrib/NAME``."""
-    pages = {"README": ROOT / "README.md"}
-    for path in sorted(DOCS.rglob("*.rst"), key=is_of_contrib):
-        is_namesake = is_of_contrib(path) and path.stem in pages
-        pages[f"contrib/{path.stem}" if is_namesake else path.stem] = path
-    return pages
+    """Return the pages by their names."""
+    return {"README": ROOT / "README.md", **{path.stem: path for path in sorted(DOCS.rglob("*.rst"))}}
 
 
 PAGES = _pages()
