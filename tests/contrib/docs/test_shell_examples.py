@@ -75,7 +75,8 @@ class DocumentedCommandTests(PagesTestCase):
 
     def test_http_requests_get_the_documented_responses(self) -> None:
         before = f"{plain_nodes('kv')}cp {ROOT}/examples/contrib/store/next_number.py ."
-        self.follow("store-reference from store-routes", "etcd before moving-keys", "store from store-client", before=before)
+        pages = "store-reference from store-routes", "etcd before moving-keys", "store from store-client"
+        self.follow(*pages, before=before)
 
     def test_commands_of_the_store_print_the_documented_output(self) -> None:
         before = f"""trap '{STOP}' EXIT

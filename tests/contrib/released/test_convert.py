@@ -49,7 +49,7 @@ class Diary(ReplicatedDatabase):
 
 
 def _migration_in_the_manual():
-    page = (ROOT / "docs" / "contrib" / "old-classes.rst").read_text()
+    page = (ROOT / "docs" / "contrib" / "class-operation.rst").read_text()
     return textwrap.dedent(re.search(r"code-block:: sql\n\n((?: .*\n)+)", page)[1])
 
 
