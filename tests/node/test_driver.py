@@ -155,7 +155,7 @@ class DriverTestCase(SynchronousTestCase):
 class StepTests(DriverTestCase):
     def test_timer_starts_an_election(self) -> None:
         self.bootstrap(1, 2, 3)
-        self.clock.advance(ConsensusConfig().election_timeout_max)
+        self.clock.advance(self.core.next_wake)
         self.assertEqual(self.calls.count("send"), 2)
 
     def test_entry_is_committed_only_when_its_write_is_complete(self) -> None:

@@ -261,9 +261,14 @@ class ElectionTimerTests(TestCase):
         cluster.advance(0.9 * cluster.config.election_timeout_min)
         self.assertEqual(node.role, Role.FOLLOWER)
 
-    def test_voter_waits_after_the_bootstrap(self) -> None:
-        cluster = CoreCluster(3)
+    def test_voter_without_pre_vote_waits_after_the_bootstrap(self) -> None:
+        cluster = CoreCluster(3, enable_prevote=False)
         self.assert_waits(cluster[1])
+
+    def test_new_cluster_waits_only_for_the_random_part_of_the_timeout(self) -> None:
+        cluster = CoreCluster(3)
+        cluster.advance(cluster.config.election_timeout_max - cluster.config.election_timeout_min)
+        self.assertEqual([cluster[each].role for each in (1, 2, 3)].count(Role.LEADER), 1)
 
     def test_voter_waits_after_a_restart(self) -> None:
         cluster = CoreCluster(3)

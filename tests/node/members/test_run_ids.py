@@ -166,7 +166,7 @@ class RunIdTests(NodeTestCase):
 
     def test_follower_greets_a_new_member_and_the_others_not_again(self) -> None:
         """Followers send each other nothing else from which they could learn a run id."""
-        self.cluster.run(0.1)
+        self.cluster.run(1.5)  # a greeting during the bootstrap may have come too early, and is repeated
         greetings = record_requests(self.cluster, self.follower, IdentifyRequest)
         new = self.cluster.make(4)
         # If the new member called first, the follower would call it back in any case.
