@@ -202,8 +202,8 @@ class Site:
 
 
 def manual(mark: str) -> str:
-    """Return the first commands in ``deploy.rst`` that contain a text."""
-    page = (SOURCE / "docs" / "howto" / "deploy.rst").read_text(encoding="utf-8")
+    """Return the first commands in ``kubernetes.rst`` that contain a text."""
+    page = (SOURCE / "docs" / "operate" / "kubernetes.rst").read_text(encoding="utf-8")
     return next(str(block) for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
 
 

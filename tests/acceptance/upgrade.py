@@ -70,7 +70,7 @@ class MixedCluster(LocalCluster):
 
 
 class Upgrade:
-    """The procedure of ``docs/howto/running.rst``, for one of the kinds of a ledger."""
+    """The procedure of ``docs/operate/upgrade.rst``, for one of the kinds of a ledger."""
 
     ledger: Any = _ledger
     """The module with the ``KINDS`` of applications and their ``Ledger``. Nodes and clients run a copy of it."""

@@ -37,8 +37,8 @@ zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "stock4", s
 class DocumentedCommandTests(PagesTestCase):
     def test_installation_and_deployment_commands_print_the_documented_output(self) -> None:
         self.follow(
-            "install",
             "deploy",
+            "containers",
             "security",
             before=f"{INIT}PAGE_BOOTSTRAPS=yes; cp {ROOT}/examples/toolkit/stock.py .",
         )
@@ -53,7 +53,8 @@ class DocumentedCommandTests(PagesTestCase):
             "backup",
             "configuration",
             "command-line",
-            "running",
+            "upgrade",
+            "members",
             before=f"""{CLUSTER}
                 add --config cluster/node-1/node.toml
                 touch constraints.txt zlayer_consensus-{RELEASE}-py3-none-any.whl
