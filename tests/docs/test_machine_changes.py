@@ -1,4 +1,4 @@
-"""The code and the command on the page "Change a running state machine" do what the page says."""
+"""The code and the command on the pages about releases and migrations do what the pages say."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ FIRST, SECOND, THIRD = map(example, ("stock", "stock_v2", "stock_v3"))
 
 
 def blocks(language: str) -> list[str]:
-    page = PAGES["releases"].read_text(encoding="utf-8")
-    found = re.findall(rf"(?m)^\.\. code-block:: {language}\n((?:\n|   .*\n)+)", page)
+    text = "\n".join(PAGES[page].read_text(encoding="utf-8") for page in ("releases", "migrations"))
+    found = re.findall(rf"(?m)^\.\. code-block:: {language}\n((?:\n|   .*\n)+)", text)
     return [textwrap.dedent(each).strip("\n") + "\n" for each in found]
 
 
 def functions_for(module: Any) -> dict[str, Any]:
-    """Return the functions of the page's fragments, as if these were a part of a module."""
+    """Return the functions of the pages' fragments, as if these were a part of a module."""
     names = dict(vars(module))
     for block in blocks("python"):
         if not block.startswith('"""'):

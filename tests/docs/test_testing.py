@@ -1,4 +1,4 @@
-"""The tests on the page "Test an application" pass, and its two recipes find the mistakes that they are meant for."""
+"""The tests on the pages about testing and releases pass, and find the mistakes that they are meant for."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ pytestmark = pytest.mark.slow
 
 
 def blocks(language: str) -> list[str]:
-    page = PAGES["testing"].read_text(encoding="utf-8")
-    found = re.findall(rf"(?m)^\.\. code-block:: {language}\n((?:\n|   .*\n)+)", page)
+    text = "\n".join(PAGES[page].read_text(encoding="utf-8") for page in ("testing", "releases"))
+    found = re.findall(rf"(?m)^\.\. code-block:: {language}\n((?:\n|   .*\n)+)", text)
     return [textwrap.dedent(each).strip("\n") for each in found]
 
 
