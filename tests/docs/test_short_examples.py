@@ -33,10 +33,10 @@ class ExamplesInDocumentationTests(SynchronousTestCase):
         for block in re.findall(r'(?m)^\.\. code-block:: python\n\n(   """(?:.*\n)(?:\n|   .*\n)+)', self.pages):
             self.assertIn(textwrap.dedent(block).strip() + "\n", self.examples.values())
 
-    def test_index_names_every_example_once_under_its_folder(self) -> None:
-        index = "\n".join(page.read_text(encoding="utf-8") for page in DOCS.rglob("*examples.rst"))
-        folders = re.findall(r"(?m)^``([\w/]+)/``.*\n((?:   .*\n)+)", index)
-        named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"\* ``(\S+)``", lines)]
+    def test_readme_names_every_example_once_under_its_folder(self) -> None:
+        text = (EXAMPLES / "README.md").read_text(encoding="utf-8")
+        folders = re.findall(r"(?m)^## `(\w+)/`.*\n\n((?:.+\n)+)", text)
+        named = [EXAMPLES / folder / name for folder, lines in folders for name in re.findall(r"- `(\S+)`", lines)]
         self.assertTrue(named)
         of_the_toolkit = [path for path in PROGRAMS.values() if not path.is_relative_to(EXAMPLES / "contrib")]
         self.assertEqual(sorted(named), sorted(of_the_toolkit))
