@@ -39,7 +39,8 @@ class DocumentedCommandTests(PagesTestCase):
         self.follow(
             "deploy",
             "containers",
-            "security",
+            "certificates",
+            "rights",
             before=f"{INIT}PAGE_BOOTSTRAPS=yes; cp {ROOT}/examples/toolkit/stock.py .",
         )
 

@@ -181,7 +181,7 @@ class DamagedNodeTests(DisasterTestCase):
             "aside (never delete it)",
             "member replace",
             "last copy",
-            "docs/howto/disaster.rst",
+            "docs/operate/disaster.rst",
         ):
             self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim

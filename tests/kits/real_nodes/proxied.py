@@ -1,4 +1,4 @@
-"""Real nodes with TLS behind real HAProxy and nginx, with the configurations of docs/howto/proxies.rst."""
+"""Real nodes with TLS behind real HAProxy and nginx, with the configurations of docs/operate/proxies.rst."""
 
 from __future__ import annotations
 
