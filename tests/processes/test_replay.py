@@ -1,4 +1,4 @@
-"""The recipes of docs/howto/replay.rst, with the code of that page, on three real nodes."""
+"""The manual's recipes that use a replay, with the code of their pages, on three real nodes."""
 
 from __future__ import annotations
 
@@ -22,9 +22,8 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
 from zlayer_consensus.errors import ExitCode
 
-SKIP, CHECK, FILL = map(
-    dedent, re.findall(r"code-block:: python\n\n((?:   .*\n|\n)+)", (DOCS / "howto/replay.rst").read_text())
-)
+RECIPES = (DOCS / "operate/apply-failed.rst").read_text() + (DOCS / "application/moving-data.rst").read_text()
+SKIP, CHECK, FILL = map(dedent, re.findall(r"code-block:: python\n\n((?:   .*\n|\n)+)", RECIPES))
 STOCK = PROGRAMS["stock.py"].read_text()
 APPLY = "def apply(stock, command):\n"
 BUG = '    {"apple": 5}[command.item]\n'
