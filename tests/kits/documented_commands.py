@@ -65,6 +65,12 @@ def runnable(command: str, printed: str) -> str:
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
 
 
+def assert_events_happen(meanwhile: Iterable[str], typed: Sequence[tuple[str, str]]) -> None:
+    """Assert that a command begins with each prefix. It may have moved to another page."""
+    unused = [start for start in meanwhile if not any(command.startswith(start) for command, _ in typed)]
+    assert not unused, f"no command begins with {unused}"
+
+
 def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str, str]) -> str:
     """Return a script that prints a zero byte after each example, and FAILED for each command that fails."""
     lines = [
@@ -93,6 +99,7 @@ class PagesTestCase(SynchronousTestCase):
         machines = Machines()
         self.addCleanup(machines.close)
         typed = [example for page in pages for example in examples(page)]
+        assert_events_happen(meanwhile or {}, typed)
         asked = re.compile(r"(\[y/N\]|confirm): (.+)")
         answers = [f"{answer}\n" for _, shown in typed for _, answer in asked.findall(shown)]
         output_of_all = machines.type(script(before, typed, meanwhile or {}), "".join(answers))
@@ -116,6 +123,7 @@ class PagesTestCase(SynchronousTestCase):
         for name, code in files.items():
             (machines.home / name).write_text(code, encoding="utf-8")
         typed = [each for each in examples(page) if not SKIPPED.search(each[0])]
+        assert_events_happen(meanwhile, typed)
         steps = [f"trap '{STOP}' EXIT"]
         for command, shown in typed:
             steps += [event for start, event in meanwhile.items() if command.startswith(start)]
