@@ -175,4 +175,6 @@ class ReadIndexReply(Message, frozen=True):
 
 
 Request = VoteRequest | HeartbeatRequest | AppendRequest | TimeoutNowRequest | ReadIndexRequest
+"""Any request that one core sends to another."""
 Reply = VoteReply | HeartbeatReply | AppendReply | TimeoutNowReply | ReadIndexReply
+"""Any reply that one core sends to another."""
