@@ -165,12 +165,13 @@ BENCHMARKS := benchmarks
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="toolkit log" QUICK=1
 # Beside the nodes of another checkout: make bench ONLY=toolkit AGAINST=../other
-bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/concepts/performance.rst
+bench: venv ## Measure clusters beside PostgreSQL, etcd and PySyncObj, for docs/reference/performance.rst
 	@$(BIN)/python -m $(BENCHMARKS) $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 # Some groups only, other inputs, or another checkout: make survey ONLY="calls log" SEED=7 CHECKOUT=../other
+# With its result in the manual: make survey SAVE=1
 survey: venv ## Time each feature through each interface beside a baseline, and list the worst ratios first
-	@$(BIN)/python -m benchmarks.survey $(ONLY) --seed $(SEED) $(if $(CHECKOUT),--checkout $(CHECKOUT))
+	@$(BIN)/python -m benchmarks.survey $(ONLY) --seed $(SEED) $(if $(CHECKOUT),--checkout $(CHECKOUT)) $(if $(SAVE),--save)
 
 demo: install ## Run a state machine on three nodes, kill their leader, add a member, and replay a log
 	@$(BIN)/python examples/demo/demo.py

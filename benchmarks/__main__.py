@@ -1,4 +1,4 @@
-"""``python -m benchmarks [PART ...]``: the toolkit's parts, which ``docs/concepts/performance.rst`` describes."""
+"""``python -m benchmarks [PART ...]``: the toolkit's parts, which ``docs/reference/performance.rst`` describes."""
 
 import sys
 

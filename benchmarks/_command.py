@@ -33,7 +33,7 @@ def main(suite: Suite) -> int:
     if unknown := sorted(set(options.parts) - set(suite.tables)):
         parser.error(f"no such part: {', '.join(unknown)}; there are {', '.join(suite.tables)}")
     if options.redraw:
-        _write(suite)
+        redraw(suite)
         return 0
     # Exit cleanly, so that the nodes are stopped too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -49,14 +49,14 @@ def main(suite: Suite) -> int:
             rows = _print(part, suite.tables[part], suite.measure(part, home, options))
             if options.save and rows and part not in suite.printed_only:
                 save(part, about, rows)
-                _write(suite)
+                redraw(suite)
             shutil.rmtree(home)
     finally:
         shutil.rmtree(directory)
     return 0
 
 
-def _write(suite: Suite) -> None:
+def redraw(suite: Suite) -> None:
     """Write the tables and charts of the saved results."""
     for name, text in suite.render(load()).items():
         (DIRECTORY / name).write_text(text, encoding="utf-8")

@@ -49,6 +49,6 @@ def machine_list(results: Mapping[str, Any], parts: Iterable[str]) -> str:
 
     items = []
     for run, names in runs.items():
-        description = textwrap.fill(run, 117, initial_indent="   ", subsequent_indent="   ")
+        description = textwrap.fill(run, 117, initial_indent="   ", subsequent_indent="   ", break_on_hyphens=False)
         items.append(f"{', '.join(names)}\n{description}\n")
     return "".join(items)

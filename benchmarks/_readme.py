@@ -1,46 +1,29 @@
-"""The figures in the README and in the sentences of the manual, from the saved results."""
+"""The table in the README, from the saved results."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
 from typing import Any, Final
 
 from tests import ROOT
 
-from ._libraries import IN_PLAIN_SITE, LIBRARY_CALLERS, OVER_STREAMS, SETUPS
+from ._libraries import LIBRARY_CALLERS, SETUPS
 from ._measure import Row
 
-__all__ = ["contest_cells", "find_row", "pages"]
+__all__ = ["README", "contest_cells", "find_row", "readme"]
 
-_README: Final = ROOT / "README.md"
-_MANUAL_PAGES: Final = (ROOT / "docs/concepts/performance.rst",)
-"""The pages that say how much faster streams are."""
+README: Final = ROOT / "README.md"
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 
 
-def pages(results: Mapping[str, Any]) -> dict[Path, str]:
-    """Return the text of each page that has figures in it, with the figures of these results.
+def readme(results: Mapping[str, Any]) -> str:
+    """Return the README, with the figures of these results.
 
     :raises LookupError: if a result is missing.
     """
-    texts = {path: _with_gain_of_streams(path, results) for path in _MANUAL_PAGES}
-    texts[_README] = _with_table(_README.read_text(encoding="utf-8"), _beside_libraries(results))
-    return texts
-
-
-def _with_gain_of_streams(path: Path, results: Mapping[str, Any]) -> str:
-    streams = find_row(results, "libraries", OVER_STREAMS)
-    requests = find_row(results, "libraries", IN_PLAIN_SITE)
-    gain = streams["per_second_1"] / requests["per_second_1"]
-
-    sentence = r"(For\sone\scaller,\sstreams\sare\s)\S+"
-    text, count = re.subn(sentence, rf"\g<1>{gain:.1f}", path.read_text(encoding="utf-8"))
-    if not count:
-        raise ValueError(f"{path} no longer has the sentence that says how much faster streams are")
-    return text
+    return _with_table(README.read_text(encoding="utf-8"), _beside_libraries(results))
 
 
 def _with_table(text: str, lines: list[list[str]]) -> str:

@@ -1,11 +1,9 @@
-"""What was measured, as tables and charts for the documentation."""
+"""What was measured: the saved results, and how a table shows them."""
 
 from __future__ import annotations
 
-import csv
-import io
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import attrs
@@ -20,11 +18,8 @@ __all__ = [
     "LATENCIES",
     "MEMORY",
     "Column",
-    "as_csv",
-    "as_table",
     "cells",
     "load",
-    "machines",
     "save",
     "thousands",
 ]
@@ -88,23 +83,3 @@ def save(part: str, about: Mapping[str, str], rows: Sequence[Row]) -> None:
 
 def _short(row: Row) -> Row:
     return {key: round(value, 3) if isinstance(value, float) else value for key, value in row.items()}
-
-
-def as_table(columns: Sequence[Column], rows: Iterable[Row]) -> str:
-    """Return rows as a table that the documentation includes."""
-    return as_csv([column.heading for column in columns], [cells(columns, row) for row in rows])
-
-
-def as_csv(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    text = io.StringIO()
-    csv.writer(text, lineterminator="\n").writerows([headings, *rows])
-    return text.getvalue()
-
-
-def machines(results: Mapping[str, Any]) -> str:
-    """Return a table with a row for each machine and day, with the parts that were measured there."""
-    seen: dict[tuple[str, ...], list[str]] = {}
-    for part, found in results.items():
-        seen.setdefault(tuple(found["about"].values()), []).append(part)
-    headings = ["measured", "machine", "load before", "disk", "versions", "day", "rounds"]
-    return as_csv(headings, [[", ".join(parts), *about] for about, parts in seen.items()])

@@ -13,9 +13,10 @@ from ._libraries import LIBRARY_CALLERS, measure_libraries
 from ._log_store import measure_log_store
 from ._measure import Row
 from ._messages import measure_messages
+from ._page import PAGE, performance_page
 from ._propose import missing_pysyncobj
-from ._readme import pages
-from ._report import CLUSTER, LATENCIES, MEMORY, Column, as_table, machines, thousands
+from ._readme import README, readme
+from ._report import CLUSTER, LATENCIES, MEMORY, Column, thousands
 from ._toolkit import measure_toolkit
 
 __all__ = ["TABLES", "Suite"]
@@ -70,8 +71,6 @@ class Suite:
     tables = TABLES
     printed_only: Sequence[str] = ()
     """The parts that the manual does not show."""
-    summarized: Sequence[str] = ()
-    """The parts whose rows are too many for the manual."""
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """Add the options of single parts. These have none."""
@@ -98,19 +97,12 @@ class Suite:
                 yield from measure_messages()
 
     def render(self, results: Mapping[str, Any]) -> dict[str, str]:
-        """Return the files that the documentation includes, by their names."""
-        files = {"machines.csv": machines(results)}
-        for part, columns in self.tables.items():
-            if part not in (*self.summarized, *self.printed_only):
-                rows = results.get(part, {}).get("rows")
-                files[f"{part}.csv"] = as_table(
-                    columns, rows or [{}]
-                )  # a table needs a row, even before its measurement
-        return files
+        """Return the charts that the documentation includes, by the names of their files. These parts have none."""
+        return {}
 
     def pages(self, results: Mapping[str, Any]) -> dict[Path, str]:
         """Return the text of each page that has figures in it.
 
         :raises LookupError: if a result is missing.
         """
-        return pages(results)
+        return {PAGE: performance_page(results, self.tables), README: readme(results)}

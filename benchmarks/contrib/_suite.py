@@ -46,7 +46,6 @@ class FullSuite(Suite):
     package = "benchmarks.contrib"
     tables = {**Suite.tables, **TABLES}
     printed_only = ("coordination", "live", "sqlite", "keys")
-    summarized = SUMMARIZED
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         requests = parser.add_argument_group(
@@ -114,12 +113,10 @@ class FullSuite(Suite):
                 yield from super().measure(part, home, options)
 
     def render(self, results: Mapping[str, Any]) -> dict[str, str]:
-        files = super().render(results)
+        files = {}
         for part, chart in CHARTS.items():
             rows = results.get(part, {}).get("rows")
             files[f"{part}.svg"] = chart(rows) if rows else '<svg xmlns="http://www.w3.org/2000/svg"/>\n'
-        for part in _IN_PAGE:
-            del files[f"{part}.csv"]
         return files
 
     def pages(self, results: Mapping[str, Any]) -> dict[Path, str]:

@@ -10,17 +10,16 @@ from ._suite import FullSuite
 
 
 class ReportTests(SynchronousTestCase):
-    def test_tables_and_charts_in_the_documentation_match_the_saved_results(self) -> None:
+    def test_charts_in_the_documentation_match_the_saved_results(self) -> None:
         for name, text in FullSuite().render(load()).items():
             found = (DIRECTORY / name).read_text(encoding="utf-8")
             self.assertEqual(found, text, f"{name} is out of date: run python -m benchmarks.contrib --redraw")
 
-    def test_figures_in_the_readme_and_in_sentences_match_the_saved_results(self) -> None:
+    def test_figures_in_the_readme_and_the_manual_match_the_saved_results(self) -> None:
         for path, text in FullSuite().pages(load()).items():
             found = path.read_text(encoding="utf-8")
             self.assertEqual(found, text, f"{path.name} is out of date: run python -m benchmarks.contrib --redraw")
 
     def test_charts_are_well_formed_xml(self) -> None:
-        for name, text in FullSuite().render(load()).items():
-            if name.endswith(".svg"):
-                ElementTree.fromstring(text)
+        for text in FullSuite().render(load()).values():
+            ElementTree.fromstring(text)

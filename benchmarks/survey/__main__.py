@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import signal
 import subprocess
@@ -12,8 +13,11 @@ from tempfile import TemporaryDirectory
 
 from tests import ROOT
 
-from .._command import checkout
-from ._run import GROUPS
+from .._command import checkout, redraw
+from .._machine import describe
+from .._report import save
+from .._suite import Suite
+from ._run import GROUPS, RESULTS
 
 
 def main() -> int:
@@ -26,23 +30,38 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="draws the inputs")
     parser.add_argument("--checkout", type=checkout, default=ROOT, metavar="DIRECTORY", help="measure this one instead")
     parser.add_argument("--quick", action="store_true", help="tiny inputs, only to see that everything runs")
+    parser.add_argument("--save", action="store_true", help="put the result of a whole survey into the manual")
     options = parser.parse_args()
     unknown = sorted(set(options.groups) - set(GROUPS))
     if unknown:
         parser.error(f"no such group: {', '.join(unknown)}; there are {', '.join(GROUPS)}")
+    is_whole = not (options.groups or options.match or options.quick)
+    if options.save and not (is_whole and options.checkout == ROOT):
+        parser.error("--save needs all rows, at full size, of this checkout")
 
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with TemporaryDirectory(prefix="zconsensus-survey-") as directory:
-        settings = [str(options.seed), str(int(options.quick)), options.match, *options.groups]
-        command = [sys.executable, "-m", "benchmarks.survey._run", *settings]
-        environment = _environment(Path(options.checkout).resolve(), Path(directory))
-        with subprocess.Popen(command, cwd=directory, env=environment) as measuring:
-            try:
-                return measuring.wait()
-            except KeyboardInterrupt:
-                measuring.terminate()  # it stops its nodes
-                measuring.wait()
-                return 1
+        about = describe(directory) if options.save else {}
+        code = _measure(options, Path(directory))
+        if options.save and code == 0:
+            rows = json.loads(Path(directory, RESULTS).read_text(encoding="utf-8"))
+            save("survey", about | {"rounds": "1"}, rows)
+            redraw(Suite())
+        return code
+
+
+def _measure(options: argparse.Namespace, directory: Path) -> int:
+    """Run the process that measures, and return its exit code."""
+    settings = [str(options.seed), str(int(options.quick)), options.match, *options.groups]
+    command = [sys.executable, "-m", "benchmarks.survey._run", *settings]
+    environment = _environment(Path(options.checkout).resolve(), directory)
+    with subprocess.Popen(command, cwd=directory, env=environment) as measuring:
+        try:
+            return measuring.wait()
+        except KeyboardInterrupt:
+            measuring.terminate()  # it stops its nodes
+            measuring.wait()
+            return 1
 
 
 def _environment(source: Path, directory: Path) -> dict[str, str]:

@@ -79,6 +79,20 @@ def report(results: Sequence[Result]) -> str:
     return "\n".join(line.format(*cells).rstrip() for cells in table)
 
 
+def as_saved(result: Result) -> dict[str, str | float]:
+    """Return a result as a row of the manual's table."""
+    row = result.row
+    return {
+        "ratio": result.ratio,
+        "feature": row.feature,
+        "interface": row.interface,
+        "input": row.given,
+        "ours": _shown(result.ours),
+        "baseline": _shown(result.baseline),
+        "explanation": row.explanation,
+    }
+
+
 def _shown(seconds: float) -> str:
     if seconds >= 1:
         return f"{seconds:.2f} s"

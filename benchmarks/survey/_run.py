@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import sys
@@ -13,14 +14,19 @@ from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from ._rows import Plan, Result, report
+from ._rows import Plan, Result, as_saved, report
 
 GROUPS = ("commands", "calls", "reactions", "states", "backups", "log")
 """Each is a module whose function ``rows`` takes a :class:`~._rows.Plan`."""
+RESULTS = "results.json"
+"""The file in its working directory in which the process leaves its rows."""
 
 
-def survey(groups: Sequence[str], seed: int, is_quick: bool, match: str) -> int:
-    """Measure, and print the report. Return 1 if anything could not be measured."""
+def survey(groups: Sequence[str], seed: int, is_quick: bool, match: str, file: Path | None = None) -> int:
+    """Measure, and print the report. Return 1 if anything could not be measured.
+
+    :param file: gets the rows, in JSON.
+    """
     results: list[Result] = []
     failed = []
     for group in groups:
@@ -34,6 +40,8 @@ def survey(groups: Sequence[str], seed: int, is_quick: bool, match: str) -> int:
         print(f"{group}: {time.monotonic() - started:.0f} s", file=sys.stderr)
 
     print(report(results))
+    if file:
+        file.write_text(json.dumps([as_saved(each) for each in results]), encoding="utf-8")
     if failed:
         print(f"These groups have failed, and are incomplete: {', '.join(failed)}", file=sys.stderr)
     return int(bool(failed))
@@ -51,4 +59,4 @@ def _measure(group: str, plan: Plan, match: str, results: list[Result]) -> None:
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the nodes are stopped, too
     _, given_seed, quick, pattern, *chosen = sys.argv
-    sys.exit(survey(chosen or GROUPS, int(given_seed), quick == "1", pattern))
+    sys.exit(survey(chosen or GROUPS, int(given_seed), quick == "1", pattern, Path(RESULTS)))
