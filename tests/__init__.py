@@ -1,10 +1,9 @@
-"""The tests. A folder with the name of a package of the product tests that package.
-
-``kv``, ``replicated`` and ``sqlite`` have all tests of the applications, also those of their commands, routes,
-simulation and real processes. ``raft``, ``storage``, ``network`` and ``node`` have to pass without the applications.
+"""The tests. A folder with the name of a package of the product, less any leading underscore, tests that package.
 
 The other folders are:
 
+``contrib``
+    all tests of the key-value store and of replicated classes. Every other folder has to pass without them.
 ``interface``
     what all nodes and clients have in common.
 ``processes``
@@ -19,13 +18,11 @@ The other folders are:
     the layout, the public names, portability, and budgets of function calls.
 ``acceptance``
     long runs that kill, suspend, fill and upgrade real nodes: ``make acceptance``.
-``compat``, ``differential``
-    programs that were written for etcd, and random requests whose responses are compared with etcd's.
 ``fuzz``, ``mutants``
     random input for all decoders, and deliberate bugs that the simulator has to find.
 ``kits``
-    helpers that several test modules share. Those for the store or for classes have modules of their own, and no other
-    imports an application. ``kits/cases`` has the tests that run both on a state machine and on a class.
+    helpers that several test modules share. ``kits/cases`` has the tests that run both on a state machine and on a
+    class.
 """
 
 import resource

@@ -18,7 +18,7 @@ class ExitCode(IntEnum):
         return code
 
     OK = 0, "done, and nothing is wrong; the node stopped in order"
-    HARMLESS = 1, "there is no such key, a condition does not hold, a log has a torn tail, or there are only warnings"
+    HARMLESS = 1, "nothing was found, a condition does not hold, a log has a torn tail, or there are only warnings"
     CONFIGURATION = 2, "the command line, the configuration, or a file that they name is wrong"
     ADDRESS_IN_USE = 3, "an address to listen on is in use, or is not this machine's"
     DATA_DIRECTORY = 4, "the data directory is missing or in use, or belongs to another node or cluster"
