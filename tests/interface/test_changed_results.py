@@ -133,6 +133,17 @@ def test_keys_that_are_equal_in_json_are_refused_in_a_result_and_reported_in_a_r
         assert COLLISION in error["message"]
 
 
+def test_key_in_json_may_not_repeat_a_name() -> None:
+    @dataclass(frozen=True)
+    class Shelf:
+        row: int
+
+    codec = zc.declare_raft_types(dict[Shelf, str]).request_codec
+    assert codec.from_json({'{"row": 1}': "a"}) == {Shelf(1): "a"}
+    with pytest.raises(zc.ConversionError, match="is not a valid key"):
+        codec.from_json({'{"row": 1, "row": 2}': "a"})
+
+
 def test_texts_in_json_that_stand_for_equal_keys_are_refused() -> None:
     codec = zc.declare_raft_types(dict[float, str]).request_codec
     with pytest.raises(zc.ConversionError, match=r"the key '1\.0' equals an earlier one"):
