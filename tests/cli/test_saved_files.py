@@ -118,3 +118,14 @@ class AwkwardTextTests(CliTestCase):
             printed = self.run_program(command, self.root / f"{command}\x07", *arguments).stdout
             self.assertIn(f"{command}\\x07", printed)
             self.assertNotIn("\x07", printed)
+
+    def test_control_characters_in_a_usage_error_are_escaped(self) -> None:
+        directory = self.root / "a\x07b"
+        self.run_program("init", directory, "node", *APPLICATION)
+        for arguments in (
+            ("init", directory, "node", *APPLICATION),
+            ("backup", "--directory", directory, directory / "inside.backup"),
+        ):
+            printed = self.run_program(*arguments, exit_code=2).stderr
+            self.assertIn("a\\x07b", printed)
+            self.assertNotIn("\x07", printed)

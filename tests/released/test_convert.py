@@ -134,6 +134,14 @@ class EarlyDataTests(RestoringTestCase):
             self.assertEqual(state, expected)
             self.assertEqual(list(state.places), [2, 1, 3])
 
+    def test_control_characters_of_the_new_path_are_escaped(self):
+        source = EARLY[0] / "plain" / "state.backup"
+        for exit_code, text in ((0, "is ready"), (2, "exists already")):
+            arguments = ("convert", source, self.root / "a\x07b", "--application", PLAIN.reference)
+            printed = self.run_program(*arguments, exit_code=exit_code).output
+            self.assertIn(f"a\\x07b {text}", printed)
+            self.assertNotIn("\x07", printed)
+
     def test_paths_are_converted(self):
         case = case_of("PATHS")
         for early in EARLY[:2]:  # the last one has recorded the type, in which these are texts

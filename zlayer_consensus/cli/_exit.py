@@ -9,6 +9,7 @@ import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
+from io import StringIO
 
 import click
 
@@ -43,7 +44,9 @@ def exit_codes() -> Iterator[None]:
         _say(error)
         raise click.exceptions.Exit(error.code) from None
     except click.ClickException as error:
-        error.show()
+        shown = StringIO()
+        error.show(shown)
+        click.echo(_printable_lines(shown.getvalue()), err=True, nl=False)
         raise click.exceptions.Exit(ExitCode.CONFIGURATION) from None
     except (KeyboardInterrupt, click.Abort):
         click.echo("interrupted", err=True)
@@ -74,5 +77,9 @@ def _terminable() -> Iterator[None]:
 
 
 def _say(error: Exception) -> None:
-    # Some errors have several lines, and file names may contain line breaks.
-    click.echo(safe_text("\n".join(map(printable, f"error: {error}".split("\n")))), err=True)
+    click.echo(safe_text(_printable_lines(f"error: {error}")), err=True)
+
+
+def _printable_lines(message: str) -> str:
+    """Escape control characters, such as those of a file name, but keep the lines of a message."""
+    return "\n".join(map(printable, message.split("\n")))
