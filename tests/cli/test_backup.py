@@ -368,10 +368,10 @@ class RestoreCommandTests(CliTestCase):
         for changed in (good[:-100], good[:-100] + b"x" * 100):
             self.path.write_bytes(good)
 
-            def change(_path: str, changed: bytes = changed) -> None:
+            def change(_files: object, _path: str, changed: bytes = changed) -> None:
                 self.path.write_bytes(changed)
 
-            with mock.patch("zlayer_consensus.cli._restore.sync_directory_of", change):
+            with mock.patch("zlayer_consensus.storage.RealFileSystem.sync_dir", change):
                 self.assertIn("has changed", self.restore("--member", "1=a:7001,a:8001", exit_code=5).output)
 
     def test_restore_of_a_damaged_backup_creates_nothing(self) -> None:
