@@ -50,7 +50,13 @@ def performance_page(results: Mapping[str, Any], tables: Mapping[str, Sequence[C
 
 
 def _table(columns: Sequence[Column], rows: Sequence[Row]) -> str:
-    return simple_table([column.heading for column in columns], [cells(columns, row) for row in rows])
+    lines = [[_with_code(cell) for cell in cells(columns, row)] for row in rows]
+    return simple_table([column.heading for column in columns], lines)
+
+
+def _with_code(cell: str) -> str:
+    """Mark words such as ``__post_init__`` as code, because their last underscore would make them links."""
+    return re.sub(r"\b\w+_\b", r"``\g<0>``", cell)
 
 
 def _survey(rows: Sequence[Row]) -> str:

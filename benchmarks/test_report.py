@@ -17,7 +17,10 @@ class ReportTests(SynchronousTestCase):
             self.assertEqual(found, text, f"{path.name} is out of date: run python -m benchmarks --redraw")
 
     def test_page_shows_the_worst_rows_of_a_saved_survey_first(self) -> None:
-        rows = [Row(f"feature-{number}", "node", "ints", known(0), known(0), "pickle") for number in range(1, 32)]
+        rows = [
+            Row(f"feature-{number}", "node", "with __post_init__", known(0), known(0), "pickle")
+            for number in range(1, 32)
+        ]
         saved = [as_saved(Result(row, ours=number, baseline=1.0)) for number, row in enumerate(rows, start=1)]
         results = load()
         results["survey"] = {"about": results["libraries"]["about"], "rows": saved}
@@ -25,4 +28,5 @@ class ReportTests(SynchronousTestCase):
         text = Suite().pages(results)[PAGE]
         self.assertIn("The median ratio of all 31 rows is 16.0.", text)
         self.assertEqual(re.findall(r"feature-(\d+)", text), [str(number) for number in range(31, 11, -1)])
+        self.assertIn("with ``__post_init__``", text)
         self.assertIn("``survey``", text)
