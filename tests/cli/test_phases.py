@@ -75,6 +75,10 @@ class PhaseTests(CheckTestCase):
             bars = finished_bars_in(shown_by(*command))
             self.assertLessEqual({"searching the entries", "loading the snapshot", "applying the entries"}, bars)
 
+    def test_bar_of_a_restore_ends_full(self) -> None:
+        text = shown_by("restore", self.backup(), "--out", self.root / "new", "--member", "1=a:1,a:2", "--yes")
+        self.assertIn("restoring", finished_bars_in(text), text)
+
     def test_check_of_a_node_names_its_phases(self) -> None:
         with redirect_stderr(Terminal()) as terminal:
             self.assertEqual(self.check_node("good")[0], 0)
