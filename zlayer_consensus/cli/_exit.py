@@ -14,7 +14,7 @@ from io import StringIO
 import click
 
 from .._util.text import safe_text
-from ..errors import ConsensusError, ExitCode, exit_code_for
+from ..errors import ConsensusError, ExitCode, VersionTooOld, WrongApplication, exit_code_for
 from ._output import printable
 
 
@@ -77,7 +77,30 @@ def _terminable() -> Iterator[None]:
 
 
 def _say(error: Exception) -> None:
-    click.echo(safe_text(_printable_lines(f"error: {error}")), err=True)
+    click.echo(safe_text(_printable_lines(f"error: {_text_of(error)}")), err=True)
+
+
+def _text_of(error: Exception) -> str:
+    """Return the text of an error. One that speaks to a starting node is worded for a command that reads saved data."""
+    match error:
+        case VersionTooOld(what="application version"):
+            return (
+                f"the data needs application version {error.needed}, and the given application has version "
+                f"{error.understood}; name a release with version {error.needed} or later"
+            )
+        case VersionTooOld():
+            return (
+                f"the data needs {error.what} {error.needed}, and this command has {error.what} {error.understood}; "
+                "install the version of zlayer-consensus that has written the data, or a later one"
+            )
+        case WrongApplication(recorded="none"):
+            return f"the data is from a cluster without an application, so {error.running} cannot use it"
+        case WrongApplication():
+            return (
+                f"the data belongs to {error.recorded}, and the given application is {error.running}. "
+                f"If the application was only renamed, keep its old name: give it name={error.recorded!r}"
+            )
+    return str(error)
 
 
 def _printable_lines(message: str) -> str:

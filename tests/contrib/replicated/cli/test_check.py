@@ -125,7 +125,7 @@ def test_class_that_cannot_use_the_data_fails_the_check_and_the_restore_with_the
 
 def test_backup_of_another_application_is_refused(seats: Path) -> None:
     found = run("check", name_of(Jobs), seats)
-    assert (found.exit_code, "the cluster runs Seats" in found.stderr) == (2, True)
+    assert (found.exit_code, "the data belongs to Seats" in found.stderr) == (2, True)
 
 
 def test_only_the_restore_tries_on_new_cluster(seats: Path, tmp_path: Path) -> None:
