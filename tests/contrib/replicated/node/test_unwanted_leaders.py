@@ -15,7 +15,7 @@ from tests.contrib.kits.simulated_nodes.deploys import BALANCE, Account, Databas
 from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated._evaluating_machine import Trial
-from zlayer_consensus.errors import DeadlineExceeded, TransferFailed
+from zlayer_consensus.errors import DeadlineExceeded, MemberUnfit, TransferFailed
 
 
 class Notes:
@@ -46,11 +46,11 @@ class FieldsTests(DeployTestCase):
         self.cluster.result(call, 3)
         self.assertLess(parts(leader).core.elapsed_ms - before, 2000)  # nobody could renew a lease meanwhile
 
-    def assert_does_not_migrate(self, leader: zc.ConsensusNode, *traits_of_better: Any) -> None:
+    def assert_does_not_migrate(self, leader: zc.ConsensusNode) -> None:
         self.cluster.run(11, step=0.1)  # longer than the 10 s for which commands are deferred
         self.cluster.error(leader.propose(Account.pad(0), timeout=1), DeadlineExceeded)
         self.assertIn("does not run cents, since node 1 may", problems_of(leader, "migration_awaited")[""])
-        self.propose(Account.deposit(1), self.deploy(1, *traits_of_better))
+        self.propose(Account.deposit(1), self.deploy(1))
         self.assertEqual((self.nodes[1].is_leader, release_of(leader).pending), (True, ("cents",)))
 
     def ready(self) -> list[int]:
@@ -273,4 +273,9 @@ class DatabaseTests(FieldsTests):
     @pytest.mark.slow
     def test_stale_release_runs_no_migration_while_a_voter_is_silent(self) -> None:
         self.deploy(1, "notes", probation=0)
-        self.assert_does_not_migrate(self.leave_alone("cents"), "notes")
+        leader = self.leave_alone("cents")
+        self.cluster.run(11, step=0.1)  # longer than the 10 s for which commands are deferred
+        self.cluster.error(leader.propose(Account.pad(0), timeout=1), MemberUnfit)
+
+        self.propose(Account.deposit(1), self.deploy(1, "notes"))
+        self.assertEqual((self.nodes[1].is_leader, release_of(leader).pending), (True, ("cents",)))
