@@ -91,7 +91,7 @@ def _text_of(error: Exception) -> str:
         case VersionTooOld():
             return (
                 f"the data needs {error.what} {error.needed}, and this command has {error.what} {error.understood}; "
-                "install the version of zlayer-consensus that has written the data, or a later one"
+                "use the version of zlayer-consensus that has written the data, or a later one"
             )
         case WrongApplication(recorded="none"):
             return f"the data is from a cluster without an application, so {error.running} cannot use it"
