@@ -17,8 +17,8 @@ from twisted.internet.defer import Deferred
 from tests.kits.simulated_nodes.node_cluster import NodeTestCase
 from tests.kits.system import child_environment, free_ports
 
-LOOKUPS = {"leader_member"}
-"""Like the properties, these methods only return an immutable value, so any thread may call them."""
+LOOKUPS = {"leader_member", "refuse_nested_proposal"}
+"""Like the properties, these methods change nothing and return nothing mutable, so any thread may call them."""
 ARGUMENTS = {"what": "elect", "commands": [1], "voters": [1]}
 IN_BACKGROUND = """
 import threading
