@@ -52,7 +52,12 @@ MEMORY: Final = Column("memory (MB)", "memory_mb")
 
 def thousands(number: float) -> str:
     """Return a number with at least two significant digits, and thin spaces between thousands."""
-    digits = 0 if number >= 10 or number == int(number) else 1 if number >= 1 else 2
+    if number >= 10 or number == int(number):
+        digits = 0
+    elif number >= 1:
+        digits = 1
+    else:
+        digits = 2
     return f"{number:,.{digits}f}".replace(",", "\N{NARROW NO-BREAK SPACE}")
 
 
