@@ -145,7 +145,13 @@ class DocumentedCommandTests(PagesTestCase):
         self.follow("undo", before=f"{CLUSTER}{mistake}", meanwhile=meanwhile)
 
     def test_http_requests_get_the_documented_responses(self) -> None:
-        self.follow("http-api", before=f"{STOCK}; {plain_nodes('stock_v2:application')}")
+        # The history is empty until the node has taken its first sample.
+        sampled = """
+            events() { command curl --silent --max-time 1 http://127.0.0.1:8001/v1/events; }
+            until [[ $(events) =~ 'data: [{"seconds"' ]]; do sleep 0.1; done
+        """
+        before = f"{STOCK}; {plain_nodes('stock_v2:application')}"
+        self.follow("http-api", before=before, meanwhile={"curl -N": sampled})
 
     def test_example_programs_run_with_the_documented_commands(self) -> None:
         before = f"{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/*.{{py,tac}} ."
