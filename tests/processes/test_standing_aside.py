@@ -157,14 +157,16 @@ class StandingAsideTests(ProcessesTestCase):
         await self.restart(3, "GOOD")
         await self.assert_all_have(5)
 
-    async def test_backup_of_its_directory_says_that_it_differs(self) -> None:
+    async def test_backup_of_its_directory_needs_force(self) -> None:
         await self.deploy_bad_release(3)
         await self.wait_for_alarm(aside=3)
         for node_id in (3, 2):
             await self.stop(node_id)
+        for node_id, options, code in ((3, (), 7), (3, ("--force",), 0), (2, (), 0)):
             directory = Path(self.cluster.nodes[node_id].directory)
-            done = await self.command("backup", "--directory", str(directory / "data"), str(directory / "backup"))
-            self.assertEqual(done.returncode, 0, done.stderr)
+            file = directory / "backup"
+            done = await self.command("backup", "--directory", str(directory / "data"), str(file), *options)
+            self.assertEqual((done.returncode, file.exists()), (code, code == 0), done.stderr)
             self.assertEqual("its state differs from that of a majority" in done.stderr, node_id == 3)
 
     async def test_live_query_of_a_client_moves_to_another_member(self) -> None:
@@ -215,14 +217,15 @@ class StandingAsideTests(ProcessesTestCase):
         await self.wait_for_alarm(aside=1)
         for node_id in (2, 3):
             await self.client_at(node_id).snapshot()
-        self.assertEqual(await self.total_in_backup(1, "--stale"), 1)
-        for node_id, is_noted in ((1, True), (2, False)):
-            done = await self.command("backup", "--stale", f"{self.cluster.directory}/{node_id}.noted", at=node_id)
-            self.assertEqual((done.returncode, "this node stands aside" in done.stderr), (0, is_noted))
+        refused = await self.command("backup", "--stale", f"{self.cluster.directory}/refused.backup", at=1)
+        self.assertEqual(refused.returncode, 14, refused.stderr)
+        self.assertIn("stands aside", refused.stderr)
 
+        await self.succeed("snapshot", "1", at=1)
         self.configure(1, "digest_interval = 0.2", "digest_interval = 0")
         await self.restart(1, "GOOD")
         await self.cluster.wait_ready([1], timeout=WAIT_TIMEOUT)
+        self.assertEqual(await self.total_in_backup(1, "--stale"), 1)
         self.assertEqual(await self.client_at(1).query(Total()), 1)
         await self.client.transfer_leadership(1)
         await self.client_at(1).snapshot()

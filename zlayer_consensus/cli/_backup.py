@@ -75,8 +75,7 @@ def take(source: Callable[[_Write], None], path: str, out: Output) -> ExitCode:
             sync_file(file.fileno())
             os.rename(temporary, path)
         sync_directory_of(path)
-    _show(backup, path, out)
-    return ExitCode.OK
+    return _report(backup, path, out)
 
 
 def _from_cluster(remote: Remote, stale: bool, out: Output, write: _Write) -> None:
@@ -100,17 +99,6 @@ def _from_cluster(remote: Remote, stale: bool, out: Output, write: _Write) -> No
             hint = "without a leader, --stale saves the state of one member"
             raise CommandFailed(f"{error.message}\n{hint}", error.code) from error
         raise
-
-
-def _note_standing_aside(remote: Remote, out: Output) -> None:
-    """Say so if the member that has given a stale backup stands aside."""
-    with suppress(CommandFailed):  # the backup is complete, even if the member has stopped since
-        status = remote.ask(lambda client: client.at(remote.addresses[0]).status())
-        if any(each.kind == "stands_aside" for each in status.problems):
-            out.note(
-                "this node stands aside, because its state differs from that of a majority. Restore this backup only "
-                "if the node is right. If it is wrong, replace it: it has now saved that state, so a restart keeps it"
-            )
 
 
 def _require_stores(directory: DataDirectory) -> None:
@@ -157,15 +145,27 @@ def back_up_directory(directory: DataDirectory, write: Callable[[bytes], object]
             write(data)
 
 
-def _note_difference(directory: DataDirectory, out: Output) -> None:
-    """Say so if the node of a directory stands aside. Its data may still be right, or all that is left."""
-    with suppress(StorageError):  # a damaged directory is saved, too
+def _check_difference(directory: DataDirectory, force: bool, out: Output) -> None:
+    """Refuse the directory of a node that stands aside, because a backup does not record that.
+
+    :param force: whether to save it nevertheless. Its data may be right, or all that is left.
+    :raises CommandFailed: if it is refused.
+    """
+    try:
         index = recorded_difference(read_run_ids(directory.files, directory.path).known_run_ids)
-        if index:
-            out.note(
-                f"this node has found that its state differs from that of a majority after entry {index}, so its "
-                "snapshot may be wrong. Restore this backup only if the node is right, or you have no other"
-            )
+    except StorageError:  # a damaged directory is saved, too
+        return
+    if not index:
+        return
+
+    finding = (
+        f"the node of {directory.path} has found that its state differs from that of a majority after entry {index}, "
+        "so its snapshot may be wrong"
+    )
+    if not force:
+        remedy = "Back up another member. If this one is right, or you have no other, add --force"
+        raise CommandFailed(f"{finding}. {remedy}", ExitCode.BROKEN_INVARIANT)
+    out.note(f"{finding}. The backup does not record that, so restore cannot warn of it")
 
 
 def _back_up_history(directory: DataDirectory, first: int, write: _Write) -> None:
@@ -274,11 +274,11 @@ def check(path: str, out: Output) -> ExitCode:
         except CommandFailed as error:
             out.put("backup", {"file": path, "verdict": "rot", "problem": str(error)}, out.bad(printable(str(error))))
             return ExitCode.DATA_DAMAGED
-    _show(backup, path, out)
-    return ExitCode.OK
+    return _report(backup, path, out)
 
 
-def _show(backup: BackupFile, path: str, out: Output) -> None:
+def _report(backup: BackupFile, path: str, out: Output) -> ExitCode:
+    """Describe a verified backup, and return the exit code, which tells a script whether it is whole."""
     header = backup.header
     end = backup.end
     is_class = application_of(end.membership) and "evaluated" in shapes_in(end.membership.schema)
@@ -301,6 +301,7 @@ def _show(backup: BackupFile, path: str, out: Output) -> None:
         alone = f"this is the state of node {header.stale_of} alone, taken without a leader"
         lines.append("  " + out.warning(f"{alone}: the newest writes may be missing"))
     out.put("backup", backup_fields(backup, path), "\n".join(lines))
+    return ExitCode.HARMLESS if is_damaged else ExitCode.OK
 
 
 def backup_fields(backup: BackupFile, path: str) -> dict[str, Any]:
@@ -358,6 +359,7 @@ def left_out(directory: DirectorySummary) -> str:
     help="With --directory, keep the log from this entry on, for restore --before. The node may be running.",
 )
 @SNAPSHOTS
+@click.option("--force", is_flag=True, help="With --directory, also save a node whose state is known to differ.")
 @click.option("--verify", is_flag=True, help="Verify FILE and describe it, instead of taking a backup.")
 @cluster_command
 @click.pass_context
@@ -370,6 +372,7 @@ def backup_command(
     directory: str | None,
     first: int | None,
     snapshots: str | None,
+    force: bool,
     verify: bool,
 ) -> None:
     """Save the state of a running cluster in FILE, or write it to standard output if FILE is "-".
@@ -380,8 +383,9 @@ def backup_command(
     --directory saves what is intact in the data of a stopped node, and changes nothing there. It reports what it had to
     leave out. With --from, it goes back to an earlier entry, as zconsensus log replay does, and needs intact data.
 
-    Exit codes: 0 complete, 1 DIR has no log, 2 --from is out of reach, 4 the node of DIR is running or has its data
-    elsewhere, 5 FILE is damaged or too little in DIR is intact, 14 the cluster does not respond or refuses.
+    Exit codes: 0 complete, 1 the backup is usable but DIR was damaged or had no log, 2 --from is out of reach, 4 the
+    node of DIR is running or has its data elsewhere, 5 FILE is damaged or too little in DIR is intact, 7 the state in
+    DIR is known to differ, 14 the cluster does not respond or refuses.
     """
     if verify + stale + (directory is not None) > 1:
         raise click.UsageError("--stale, --directory and --verify cannot be combined")
@@ -393,8 +397,13 @@ def backup_command(
         raise click.UsageError("--snapshots needs --directory")
     if directory is None and first is not None:
         raise click.UsageError("--from needs --directory")
+    if directory is None and force:
+        raise click.UsageError("--force needs --directory")
 
     found = None if directory is None else DataDirectory(directory, snapshots)
+    if found is not None:
+        _check_difference(found, force, out)
+
     if found is None:
         source = partial(_from_cluster, remote, stale, out)
     elif first is None:
@@ -403,10 +412,6 @@ def backup_command(
         source = partial(_back_up_history, found, first)
     # If the backup goes to standard output, messages go to standard error.
     code = take(source, path, out.on(sys.stderr) if path == "-" else out)
-    if stale:
-        _note_standing_aside(remote, out)
-    if found is not None:
-        _note_difference(found, out)
     if found is not None and not found.has_log:
         out.note(f"the backup has only a snapshot, and lacks every later write; {found.ask_for_log}")
         code = ExitCode.HARMLESS
