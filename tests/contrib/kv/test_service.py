@@ -88,8 +88,22 @@ class RightsTests(ServiceTestCase):
             self.execute(TimeToLive(lease, keys=True), BOB).keys, (b"a/k",), "only the keys that the client may read"
         )
         self.assertEqual([self.execute(KeepAlive(lease), each).ttl for each in (ALICE, ADMIN)], [60, 60])
-        self.assertEqual(self.result(self.at().leases()), (2, [lease]))
+        self.assertEqual(self.result(self.at().leases(ALICE)), (2, [lease]))
         self.assertEqual(self.execute(Revoke(lease), ADMIN).deleted, 2)
+
+    def test_leases_of_others_are_listed_only_for_a_client_that_may_administer_or_read_all_keys(self) -> None:
+        for lease, owner in enumerate((ANYBODY, ALICE, BOB), 1):
+            self.execute(Grant(60, lease), owner)
+        backup = Principal("backup", {Right.READ: (b"",)})
+        for client, expected in (
+            (READER, [1]),
+            (ALICE, [1, 2]),
+            (BOB, [1, 3]),
+            (ADMIN, [1, 2, 3]),
+            (backup, [1, 2, 3]),
+        ):
+            _, listed = self.result(self.service.leases(client))
+            self.assertEqual(sorted(listed), expected, client.name)
 
     def test_lease_without_an_owner_can_be_revoked_by_any_writer(self) -> None:
         lease = self.execute(Grant(60)).lease

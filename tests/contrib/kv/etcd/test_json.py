@@ -530,6 +530,11 @@ class RightsTests(EtcdCase):
             self.assert_refused(self.request("kv/txn", txn, self.alice), 403, "permission denied")
         self.assertTrue(any("403: the client alice may not read these keys" in line for line in lines), lines)
 
+    def test_lease_of_another_client_is_not_listed(self) -> None:
+        lease = {"ID": self.call("lease/grant", {"TTL": 60}, self.alice)["ID"]}
+        self.assertEqual(self.call("lease/leases", {}, self.alice)["leases"], [lease])
+        self.assertNotIn("leases", self.call("lease/leases", {}, self.bob))
+
     @pytest.mark.slow
     def test_use_of_a_lease_of_another_client_is_denied(self) -> None:
         lease = {"ID": self.call("lease/grant", {"TTL": 60}, self.alice)["ID"]}

@@ -82,7 +82,7 @@ def ttl_command(remote: Remote, out: Output, lease: int, keys: bool) -> None:
 @lease_command.command("list")
 @cluster_command
 def list_command(remote: Remote, out: Output) -> None:
-    """Print the ids of all leases."""
+    """Print the ids of the leases that this client may see."""
     leases = ask_store(remote, lambda client: client.leases())
     for lease in leases:
         out.put("lease", {"id": str(lease)}, str(lease))

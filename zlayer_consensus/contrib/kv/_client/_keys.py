@@ -252,7 +252,7 @@ class RemoteKeys(Keys):
         return await self._calls.query(encode_query(request), timeout, stale, partial(_range_result_of, request))
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
-        """Return the ids of all leases, in ascending order. The read is linearizable.
+        """Return the ids of the leases that this client may see, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
         :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.

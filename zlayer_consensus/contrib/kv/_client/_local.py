@@ -61,7 +61,7 @@ class LocalClient(BaseKeyValueClient):
         async def run() -> list[int]:
             self._backend.check_thread()
             seconds = self._backend.seconds(timeout)
-            _, ids = await self._retry(lambda limit: self._service.leases(timeout=limit), seconds)
+            _, ids = await self._retry(lambda limit: self._service.leases(ANYBODY, timeout=limit), seconds)
             return sorted(ids)
 
         return Deferred.fromCoroutine(run())

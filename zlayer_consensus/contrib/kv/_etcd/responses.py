@@ -15,6 +15,7 @@ from ... import kv
 
 if TYPE_CHECKING:
     from ...._access.admission import TimeBudget
+    from ...._access.rights import Principal
     from ....node import ConsensusNode
 
 SERVER_VERSION: Final = "3.5.13"
@@ -302,8 +303,10 @@ class Responder:
         """Fires with the oldest revision in this node's history."""
         return self._node.read_state(lambda machine: machine.compacted_revision, stale=True)
 
-    async def leases(self, encode: Callable[[LeaseLeasesResponse, bool, bool], bytes], **options: Any) -> bytes:
-        """Return the encoded list of all leases. One list is made at a time, because no limit counts its memory yet.
+    async def leases(
+        self, client: Principal, encode: Callable[[LeaseLeasesResponse, bool, bool], bytes], **options: Any
+    ) -> bytes:
+        """Return the encoded list of leases. One list is made at a time, because no limit counts its memory yet.
 
         :param encode: gets a part that is small enough for one turn, and whether that is the first and the last.
         :param options: for the wait for the leader.
@@ -313,7 +316,7 @@ class Responder:
         async with self._listing:
             if has_to_wait:  # or a long queue for the lock could overflow the stack
                 await self._budget.wait()
-            revision, ids = await self._store.leases(stale=True)
+            revision, ids = await self._store.leases(client, stale=True)
             header = self.header(revision)
             starts = range(0, len(ids) or 1, _LEASES_PER_PART)
             parts = []

@@ -170,7 +170,8 @@ class EtcdApi:
             return json.encode_part(part, "leases", is_first=is_first, is_last=is_last)
 
         json.decode(requests.EmptyRequest, request.body)
-        return HttpResponse(200, JSON_HEADERS, await self._responder.leases(encode, **read_options(request.head)))
+        body = await self._responder.leases(request.principal, encode, **read_options(request.head))
+        return HttpResponse(200, JSON_HEADERS, body)
 
     # Watches
 

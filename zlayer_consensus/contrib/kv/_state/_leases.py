@@ -82,6 +82,12 @@ class Leases:
         """Return the ids of all leases, in no particular order."""
         return list(self._packed)
 
+    def ids_of(self, owner: str) -> list[int]:
+        """Return the ids of the leases that have this owner or none, in no particular order."""
+        owners = (b"", owner.encode())
+        start = _HEAD.size
+        return [lease_id for lease_id, packed in self._packed.items() if packed[start:] in owners]
+
     def packed(self) -> list[bytes]:
         """Return all leases for a snapshot, in no particular order."""
         return list(self._packed.values())

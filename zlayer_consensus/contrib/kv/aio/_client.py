@@ -145,7 +145,7 @@ class LocalClient(BaseLocalClient, _Methods):
         return await self._reactor.acall(function)
 
     async def leases(self, *, timeout: float | None = None) -> list[int]:
-        """Return the ids of all leases, in ascending order. The read is linearizable.
+        """Return the ids of the leases that this client may see, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
         :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.

@@ -146,7 +146,7 @@ class LocalClient(BaseLocalClient, _Methods):
         return self._reactor.call(function)
 
     def leases(self, *, timeout: float | None = None) -> list[int]:
-        """Return the ids of all leases, in ascending order. The read is linearizable.
+        """Return the ids of the leases that this client may see, in ascending order. The read is linearizable.
 
         :param timeout: seconds; by default the client's ``timeout``.
         :raises NotLeader, DeadlineExceeded: if there was no leader, or no result, in time.

@@ -171,7 +171,9 @@ class Services:
     async def _leases(self, call: Call) -> bytes:
         await call.request()
         return await self._responder.leases(
-            lambda part, _is_first, _is_last: encode(responses.LeaseLeasesResponse, part), timeout=_timeout(call)
+            call.client,
+            lambda part, _is_first, _is_last: encode(responses.LeaseLeasesResponse, part),
+            timeout=_timeout(call),
         )
 
     async def _members(self, call: Call) -> bytes:
