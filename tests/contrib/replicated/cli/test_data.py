@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import re
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from shutil import copytree
 from typing import Any
@@ -20,7 +22,8 @@ from tests.contrib.kits.applications.mailer import ATTEMPTS, Bare, Mailer
 from tests.kits.real_nodes.served_node import served
 from tests.kits.system import free_ports
 from zlayer_consensus.cli import program
-from zlayer_consensus.contrib import kv
+from zlayer_consensus.client import JsonClient
+from zlayer_consensus.contrib import kv, replicated
 from zlayer_consensus.contrib.replicated.sqlite._writer import Writer
 
 from ._releases import Seats
@@ -130,6 +133,44 @@ def test_collection_of_several_pages_is_printed_completely(depot: Operator) -> N
         assert [each["key"] for each in depot.objects("replicated", "fields", name)] == [
             str(each) for each in range(1104)
         ]
+
+
+@dataclass
+class Belt(replicated.Replicated):
+    """Each field has two pages."""
+
+    items: dict[int, int] = field(default_factory=lambda: dict.fromkeys(range(1001), 0))
+    queue: deque[int] = field(default_factory=lambda: deque(range(1001)))
+
+    @replicated.command
+    def move(self, removed: int, added: int) -> None:
+        for number in range(removed):
+            del self.items[number]
+            self.queue.popleft()
+        for number in range(1001, 1001 + added):
+            self.items[number] = 0
+            self.queue.append(number)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["items", "queue"])
+@pytest.mark.parametrize(("removed", "added", "code"), [(1, 1, 1), (1, 0, 1), (0, 1, 0)])
+def test_listing_fails_if_items_have_moved_between_two_pages(
+    name: str, removed: int, added: int, code: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get = JsonClient.get
+
+    async def get_and_move_once(client: JsonClient, *arguments: Any) -> Any:
+        monkeypatch.setattr(JsonClient, "get", get)
+        page = await get(client, *arguments)
+        await client.call(json.dumps({"move": {"removed": removed, "added": added}}).encode(), is_query=False)
+        return page
+
+    with operating(Belt) as operator:
+        monkeypatch.setattr(JsonClient, "get", get_and_move_once)
+        found = operator("replicated", "fields", name, code=code)
+    assert ("some may be missing" in found.stderr) == bool(code)
+    assert len(found.stdout.splitlines()) == 1001 - removed + added
 
 
 @pytest.mark.slow

@@ -8,10 +8,23 @@ from typing import Any, Literal, NotRequired, TypedDict
 import click
 import msgspec
 
-from ...._seam import Output, Remote, amount, cluster_command, duration, printable, read_standard_input, size
+from ...._seam import (
+    CommandFailed,
+    Output,
+    Remote,
+    amount,
+    cluster_command,
+    duration,
+    printable,
+    read_standard_input,
+    size,
+)
 from ....client import JsonClient
+from ....errors import ExitCode
 
 _DONE = {"cancel": "is cancelled", "run": "is due now", "reset": "counts as having run just now"}
+_ITEMS_COMPARED = 32
+"""So many items at the end of a page show whether it has moved. One is too few for a list with equal items."""
 
 
 class _Field(TypedDict):
@@ -82,7 +95,8 @@ def fields_command(remote: Remote, out: Output, name: str | None, key: str | Non
     \b
       zconsensus replicated fields orders 7
 
-    Exit codes: 0 done, 14 the cluster does not respond, 19 there is no such field or item.
+    Exit codes: 0 done, 1 items may be missing because the collection has changed meanwhile, 14 the cluster does not
+    respond, 19 there is no such field or item.
     """
     if name is None:
         rows = []
@@ -91,24 +105,28 @@ def fields_command(remote: Remote, out: Output, name: str | None, key: str | Non
             items = "" if each["items"] is None else f"{each['items']:,}"
             rows.append([printable(each["name"]), printable(each["type"]), items, size(each["bytes"])])
         out.table(("NAME", "TYPE", "ITEMS", "SIZE"), rows)
-    else:
-        remote.ask(lambda client: _print_items(client, out, name, key))
+    elif not remote.ask(lambda client: _print_items(client, out, name, key)):
+        message = f"items of {name} have changed while it was listed, so some may be missing or repeated; list it again"
+        raise CommandFailed(message, ExitCode.HARMLESS)
 
 
-async def _print_items(client: JsonClient, out: Output, name: str, key: str | None) -> None:
+async def _print_items(client: JsonClient, out: Output, name: str, key: str | None) -> bool:
+    """Print the items page by page; return whether each page has begun where the one before had ended."""
     offset = 0
-    totals = set()
+    last: list[_Item] = []
+    is_whole = True
     while True:
         page = await client.get("/v1/fields", {"name": name, "key": key, "offset": offset}, _Page)
+        if last and is_whole:
+            options = {"name": name, "offset": offset - len(last), "limit": len(last)}
+            is_whole = (await client.get("/v1/fields", options, _Page))["items"] == last
         for each in page["items"]:
             label = "" if key is not None or each["key"] is None else f"{printable(each['key'])}\t"
             out.put("item", each, label + _readable_json(each["value"]))
         offset += len(page["items"])
-        totals.add(page["total"])
+        last = page["items"][-_ITEMS_COMPARED:]
         if key is not None or not page["items"] or offset >= (page["total"] or 0):
-            break
-    if len(totals) > 1:
-        out.note(f"{name} has changed its size meanwhile, so items may be missing or repeated")
+            return is_whole
 
 
 def _readable_json(value: object) -> str:
