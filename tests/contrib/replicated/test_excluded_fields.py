@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -12,9 +13,12 @@ import pytest
 from pydantic import BaseModel, Field
 
 import zlayer_consensus as zc
+from tests.kits.applications.excluded import DECLARED, REFUSALS
 from tests.kits.real_nodes.served_node import served
+from tests.kits.simulated_nodes.json_calls import post_json
 from zlayer_consensus import blocking
 from zlayer_consensus.contrib import replicated
+from zlayer_consensus.testing import Cluster
 
 
 @dataclass
@@ -80,3 +84,25 @@ def test_field_lacks_them_at_any_depth(address: str, options: str, value: Any) -
 def test_timer_lacks_the_arguments_that_have_them(address: str) -> None:
     [group] = get(address, "timers")["groups"]
     assert [each["call"] for each in group["calls"]] == ["_remind(note='soon', users=...)"]
+
+
+@dataclass
+class Hotel(replicated.Replicated, refusals=DECLARED):
+    @replicated.command
+    def book(self, refusal: str) -> None:
+        raise REFUSALS[refusal]()
+
+    @replicated.query
+    def look(self, refusal: str) -> None:
+        raise REFUSALS[refusal]()
+
+
+@pytest.mark.parametrize("refusal", REFUSALS)
+def test_refusal_lacks_them_at_the_leader_and_at_a_follower(refusal: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Otherwise Cluster fails for a refusal that cannot arrive as its class, which a real node only logs.
+    monkeypatch.setattr(zc.RaftTypes, "problem_of_refusal", lambda *_: "")
+    with Cluster(Hotel, 2) as cluster:
+        for node_id, name in itertools.product((1, 2), ("book", "look")):
+            body = post_json(cluster, node_id, name, {"refusal": refusal})
+            assert body["code"] == REFUSALS[refusal]().reason
+            assert "secret" not in str(body)
