@@ -83,7 +83,7 @@ class TokenUpgrade:
             if status is None:
                 return False
             refusals = [each for each in status.problems if each.kind == "token_refused"]
-            return {each.subject for each in refusals if CHANGE in each.consequence} == others
+            return {each.subject for each in refusals if CHANGE in each.text} == others
 
         wait_for(f"node {node_id} to report refusals by {sorted(others)}", are_shown)
 
