@@ -17,7 +17,7 @@ from ._segment_files import SegmentFiles
 from .identity import IDENTITY_NAME, adopted_identity, read_identity, write_identity
 from .index import LogIndex, Summary
 from .record import BATCH, MARK, PAGE, SECTOR, Purge, encode_record, mark_position, record_bound, whole_sectors
-from .recovery import Layout, encode_seal_record, leftover_segments, recover
+from .recovery import Layout, Repair, encode_seal_record, leftover_segments, recover
 from .run_ids import RunIdFile, RunIdRecord, make_run_ids, read_run_ids
 from .scan import read_entries
 from .segment import SEGMENT_HEADER, Segment, SegmentHeader, seal_bound
@@ -87,6 +87,8 @@ class LogWriter:
         self._lock: IFileLock | None = None
         self._file: IFile | None = None
         self._run_ids: RunIdFile | None = None
+        self._repair: Repair | None = None
+        """What recovery has left to do before the first change."""
         self._marked = True
         """Whether no empty record is needed, because the active segment ends with one, or has no records at all."""
         self._failure: BaseException | None = None
@@ -94,7 +96,10 @@ class LogWriter:
     # Opening and closing
 
     def open(self) -> tuple[Identity, RecoveredState]:
-        """Recover the log, or create one in an empty directory. For offline tools: it does not start a new run."""
+        """Recover the log, or create one in an empty directory. For offline tools: it does not start a new run.
+
+        An existing log stays as it is until a method is called that changes it. So a node can still refuse it.
+        """
         try:
             return self._open()
         except BaseException:
@@ -121,19 +126,27 @@ class LogWriter:
         identity = read_identity(fs, layout.directory)
         if identity is None:
             self._create_log()
+            self._begin_writing()
         else:
             read_run_ids(fs, layout.directory)  # report damage before any change
             self._identity = identity
-            self._index, self._marked, self.warnings = recover(fs, layout, identity)
+            self._index, self._marked, self._repair = recover(fs, layout, identity)
+        return self._identity, self._recovered_state()
 
-        self._file = fs.open(self._index.active.path)
+    def _begin_writing(self) -> None:
+        """Before the first change: repair what a crash has left, open the active segment, and create the reserve."""
+        if self._file is not None:
+            return
+        if self._repair is not None:
+            self.warnings += self._repair()
+
+        self._file = self._file_system.open(self._index.active.path)
         self.mark()
         self.drop_purged()
         self._files.make_room(0)
         if self._files.full:
-            self.warnings.append(f"{layout.wal}: the disk is full or almost full")
+            self.warnings.append(f"{self._layout.wal}: the disk is full or almost full")
         self._update_needs_purge()
-        return self._identity, self._recovered_state()
 
     def _recovered_state(self) -> RecoveredState:
         index = self._index
@@ -181,6 +194,7 @@ class LogWriter:
     def save_run_ids(self, known_run_ids: Mapping[bytes, RunId]) -> None:
         """Save the run ids of other nodes; see ``ILogStore.save_run_ids``."""
         assert self._run_ids is not None
+        self._begin_writing()
         self._run_ids.save_run_ids(known_run_ids)
 
     def _save_run(self) -> None:
@@ -202,6 +216,7 @@ class LogWriter:
         if read_identity(self._file_system, directory) != self._identity:
             raise StorageFailed("use", directory, "a volume was mounted there after the start; start the node again")
 
+        self._begin_writing()
         self._save_run()
         write_identity(self._file_system, directory, adopted)
         self._identity = adopted
@@ -211,7 +226,7 @@ class LogWriter:
         """Release the files and the lock.
 
         :param clean: whether this is an orderly stop. The log is then ended with an empty record (see :meth:`mark`), so
-            that the next start knows that the last write was complete.
+            that the next start knows that the last write was complete. A log that was only read stays as it is.
         """
         try:
             if self._file is not None:
@@ -237,6 +252,7 @@ class LogWriter:
         :return: whether ``do_work`` has anything to do.
         :raises InvariantBroken: if a write breaks a rule of the log.
         """
+        self._begin_writing()
         self._save_run()
         try:
             for record in pack_writes(items, self._index, self._record_bytes):
@@ -346,6 +362,7 @@ class LogWriter:
     @_fails_permanently
     def space(self, keep: int) -> DiskSpace:
         """Check the free space; see ``ILogStore.space``."""
+        self._begin_writing()
         self.drop_purged()
         space = self._files.make_room(keep)
         self._update_needs_purge()

@@ -1,12 +1,14 @@
 """Opens a log directory: finds its segments, checks them, and makes the repairs that lose nothing.
 
-All checks come before the first change, so a refusal leaves the directory untouched.
+The repairs are a step of their own, so a refusal, by these checks or by the node, leaves the directory unchanged.
 """
 
 from __future__ import annotations
 
 import posixpath
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import pairwise
 
 from ...errors import StorageCorrupt, StorageFull, WrongIdentity
@@ -49,11 +51,15 @@ def encode_seal_record(segment: Segment, summary: Summary) -> bytes:
     return record
 
 
-def recover(file_system: IFileSystem, layout: Layout, identity: Identity) -> tuple[LogIndex, bool, list[str]]:
-    """Open an existing log.
+Repair = Callable[[], list[str]]
+"""Removes the remains of a crash, which a log needs before it is written to. Returns warnings to log."""
 
-    :return: the index, whether the last record proves that all entries before it are durable, and warnings to log.
-    :raises StorageCorrupt: if the log is damaged. Nothing was changed.
+
+def recover(file_system: IFileSystem, layout: Layout, identity: Identity) -> tuple[LogIndex, bool, Repair]:
+    """Open an existing log, and make it durable as it is. No byte of it changes.
+
+    :return: the index, whether the last record proves that all entries before it are durable, and the repair.
+    :raises StorageCorrupt: if the log is damaged.
     :raises WrongIdentity: if a segment belongs to another node or cluster.
     """
     return _Recovery(file_system, layout, identity).run()
@@ -66,7 +72,7 @@ class Findings:
     :param index: the state with which the opened log would continue.
     :param tail: the end of the newest segment.
     :param unsealed: the second newest segment and its end, if it still needs its seal; otherwise None.
-    :param leftovers: files that opening the log would delete.
+    :param leftovers: files that the repair would delete.
     """
 
     index: LogIndex
@@ -109,14 +115,14 @@ class _Recovery:
         self._grows = grows
         self._layout = layout
         self._identity = identity
-        self._warnings: list[str] = []
         self._obsolete: list[str] = []
         self._unsealed: tuple[Segment, Summary, Tail] | None = None
 
-    def run(self) -> tuple[LogIndex, bool, list[str]]:
+    def run(self) -> tuple[LogIndex, bool, Repair]:
         found = self.examine()
-        self._repair(found.index, found.index.active, found.tail)
-        return found.index, found.tail.closed, self._warnings
+        index = found.index
+        self._make_durable(index.active, found.tail)
+        return index, found.tail.closed, partial(self._repair, index, index.active, found.tail)
 
     # Checks
 
@@ -286,11 +292,16 @@ class _Recovery:
 
     # Repairs
 
-    def _repair(self, index: LogIndex, active: Segment, tail: Tail) -> None:
-        """Make the log durable as it was found, and delete leftovers of a crash. Each step may be interrupted."""
+    def _make_durable(self, active: Segment, tail: Tail) -> None:
+        """Make the state that was found durable. Any record that another record or segment follows is durable."""
         self._file_system.sync_dir(self._layout.directory)
         self._file_system.sync_dir(self._layout.wal)
+        if tail.last_record is not None and not tail.closed:
+            self._rewrite(active.path, *tail.last_record)
 
+    def _repair(self, index: LogIndex, active: Segment, tail: Tail) -> list[str]:
+        """Give the log a durable end to continue from, and delete leftovers. Each step may be interrupted."""
+        warnings = []
         if self._unsealed is not None:
             self._finish_seal(*self._unsealed)
         elif len(index.segments) > 1 and tail.last_record is None:
@@ -301,17 +312,19 @@ class _Recovery:
         if tail.torn_end:
             copied = self._set_aside(active, tail.torn_end)
             about_copy = "a copy is in quarantine" if copied else "and there is no space for a copy"
-            self._warnings.append(
+            warnings.append(
                 f"{active.path}: dropped an unfinished record at offset {active.end}, {tail.torn_end - active.end} "
                 f"bytes, after entry {index.last.index}; it was never acknowledged, {about_copy}"
             )
-        if tail.last_record is not None:
+        if tail.last_record is not None and tail.closed:
+            # An empty record holds no state, but the next record continues its chain.
             self._rewrite(active.path, *tail.last_record)
 
         for path in self._obsolete:
             self._file_system.remove(path)
         if self._obsolete:
             self._file_system.sync_dir(self._layout.wal)
+        return warnings
 
     def _rewrite(self, path: str, offset: int, size: int) -> None:
         """Write a record again, as it is, and sync it.
