@@ -56,12 +56,12 @@ class FileLogCrashTests(LogStoreCrashContract, SynchronousTestCase):
 
 
 class TidySnapshotSubject(SnapshotSubject):
-    """Also checks that opening the store deletes all unfinished snapshots."""
+    """Also checks that recovery deletes all unfinished snapshots."""
 
     def recover(self, files: SimulatedFileSystem) -> SnapshotContent | None:
         found = super().recover(files)
         if left := [name for name in files.list("/data/snap") if name.endswith(".tmp")]:
-            raise AssertionError(f"opening the store has not deleted {left}")
+            raise AssertionError(f"recovery has not deleted {left}")
         return found
 
 

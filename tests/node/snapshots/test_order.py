@@ -9,7 +9,9 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeTestCase, parts
 from tests.node._helpers import Gate
+from zlayer_consensus.errors import WrongApplication
 from zlayer_consensus.node._state._recovery import recover
+from zlayer_consensus.storage._offline.inspect_log import examine_log
 
 
 class OwnSnapshotTests(NodeTestCase):
@@ -61,14 +63,30 @@ class ReceivedSnapshotTests(SynchronousTestCase):
         self.cluster.run(2)  # the leader keeps no entries for a member that is silent
         self.point = self.cluster.result(leader.snapshot())
 
-    def test_start_resets_the_log_if_the_node_has_crashed_just_before_it_did(self) -> None:
+    def crash_before_the_reset(self) -> int:
         node_id = self.follower.node_id
         log_write = Gate(self, self.cluster.logs[node_id], "write")
         self.cluster.network.heal()
         self.cluster.until(lambda: self.follower._runtime.store.newest() is not None)
         self.cluster.power_failure(node_id)
         log_write.open()
+        return node_id
 
+    def test_node_resets_its_log_only_once_it_has_accepted_its_data(self) -> None:
+        node_id = self.crash_before_the_reset()
+        disk = self.cluster.disks[node_id]
+        name = self.cluster.application_name
+        self.cluster.application_name = "another"
+        self.assertRaises(WrongApplication, self.cluster.make, node_id)
+        self.flushLoggedErrors(WrongApplication)
+        self.assertEqual(examine_log(disk, "/data")[1].index.purged.index, 0)
+
+        self.cluster.application_name = name
+        self.cluster.make(node_id)
+        self.assertEqual(examine_log(disk, "/data")[1].index.purged.index, self.point.index)
+
+    def test_start_resets_the_log_if_the_node_has_crashed_just_before_it_did(self) -> None:
+        node_id = self.crash_before_the_reset()
         log, store = self.cluster.log_store(node_id), self.cluster.state_machine(node_id)
         start = self.cluster.result(Deferred.fromCoroutine(recover(node_id, log, store)))
         self.assertEqual((start.purged.index, start.last.index), (self.point.index, self.point.index))

@@ -8,9 +8,11 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.small_disks import SETTINGS, SmallDiskCluster
-from zlayer_consensus.errors import OutOfSpace, StorageFull, WrongApplication
+from tests.kits.storage.log_store import records
+from zlayer_consensus.errors import OutOfSpace, StorageCorrupt, StorageFull, WrongApplication
 from zlayer_consensus.network import Envelope
 from zlayer_consensus.storage import read_run_ids
+from zlayer_consensus.storage._log.record import SECTOR
 from zlayer_consensus.testing import SimulatedFileSystem
 
 
@@ -74,6 +76,42 @@ class StartTests(DiskTestCase):
         self.assertRaises(WrongApplication, self.cluster.make, 1)
         self.assertEqual(contents(self.disk), before)
         self.flushLoggedErrors()
+
+    def crash(self) -> SimulatedFileSystem:
+        """Let the power fail, and leave an unfinished record, segment and snapshot."""
+        self.cluster.result(self.node.snapshot())
+        self.cluster.put_all(self.node, 3)
+        self.cluster.power_failure(1)
+        disk = self.cluster.disks[1]
+        segment = max(path for path, _ in disk.files() if path.endswith(".seg"))
+        disk.corrupt(segment, records(disk, segment)[-1].position, bytes(SECTOR))
+        disk.create("/data/wal/00000000000000ff.tmp").close()
+        disk.mkdir("/data/snap/99-1.0.tmp")
+        disk.create("/data/snap/99-1.0.tmp/0").close()
+        return disk
+
+    def test_node_that_refuses_its_directory_after_a_crash_does_not_change_it(self) -> None:
+        disk = self.crash()
+        before = contents(disk)
+        self.cluster.application_name = "another"
+        self.assertRaises(WrongApplication, self.cluster.make, 1)
+        self.assertEqual(contents(disk), before)
+        self.flushLoggedErrors()
+
+    def test_node_that_refuses_a_damaged_snapshot_after_a_crash_does_not_change_its_directory(self) -> None:
+        disk = self.crash()
+        part = min(path for path, size in disk.files() if path.endswith("/0") and size)
+        disk.corrupt(part, 20, b"damage")
+        before = contents(disk)
+        self.assertRaises(StorageCorrupt, self.cluster.make, 1)
+        self.assertEqual(contents(disk), before)
+        self.flushLoggedErrors()
+
+    def test_node_that_accepts_its_directory_removes_the_remains_of_a_crash(self) -> None:
+        disk = self.crash()
+        self.cluster.make(1)
+        self.assertEqual([path for path in contents(disk) if "ff.tmp" in path or "99-1" in path], [])
+        self.assertEqual(len(disk.list("/data/quarantine")), 1)
 
 
 class RunIdTests(SynchronousTestCase):

@@ -107,6 +107,7 @@ class RecoveryTests(DamageTestCase):
             observer: ILogObserver = events.append  # type: ignore[assignment]
             globalLogPublisher.addObserver(observer)
             log, start = opened(disk)
+            result(log.save_run_ids({}))
             globalLogPublisher.removeObserver(observer)
             self.assertEqual(list(entries(1, 50)), content(log, start))
             self.assertEqual(HardState(), start.hard_state)
@@ -117,6 +118,28 @@ class RecoveryTests(DamageTestCase):
             self.assertEqual([remains.rstrip(b"\0")], [data.rstrip(b"\0") for data in kept])
             append(log, 51, 55, term=3)
             self.assertEqual(LogId(3, 55), opened(disk.crash("none"))[1].last)
+
+    def test_log_that_is_only_read_keeps_the_remains_of_a_crash(self) -> None:
+        """Its node may still refuse it. Neither a torn record nor a missing empty record is repaired."""
+        for missing in ((), (1,)):
+            disk = copied(self.disk)
+            self.clear(disk, *missing)
+            disk.create(f"{WAL}/00000000000000ff.tmp").close()
+            disk.remove(f"{WAL}/reserve")
+            before = files(disk)
+            with log_on(disk) as (log, start):
+                self.assertEqual(50 if missing else 60, len(content(log, start)))
+            self.assertEqual(before, files(disk))
+
+    def test_first_write_repairs_a_torn_record(self) -> None:
+        """The new record is shorter, so remains of the old one would follow it as garbage."""
+        disk = copied(self.disk)
+        self.clear(disk, 1)
+        log, _ = opened(disk)
+        append(log, 51, 51, term=3)
+        with log_on(disk.crash("none")) as (_, start):
+            self.assertEqual(LogId(3, 51), start.last)
+        self.assertEqual(1, len([path for path in files(disk) if "quarantine" in path]))
 
     def test_garbage_in_the_last_record_is_reported_as_corruption(self) -> None:
         """Every sector was written, so the record was once complete and may have been acknowledged (S-02)."""
@@ -403,14 +426,14 @@ class SegmentFileTests(DamageTestCase):
             log, start = opened(disk.crash("none"))
             self.assertEqual((LogId(1, 200), list(entries(201, 400))), (start.purged, content(log, start)))
             disk = disk.crash("none")
-            opened(disk)
+            result(opened(disk)[0].save_run_ids({}))
             self.assertFalse(set(gone) & set(segments(disk)))
 
-    def test_opening_removes_preallocated_files_and_keeps_unknown_files(self) -> None:
+    def test_new_run_removes_preallocated_files_and_keeps_unknown_files(self) -> None:
         disk = copied(self.disk)
         for name in ("00000000000000ff.tmp", "README"):
             disk.create(f"{WAL}/{name}").sync()
-        opened(disk)
+        result(opened(disk)[0].save_run_ids({}))
         self.assertEqual(["README", "reserve"], [name for name in disk.list(WAL) if not name.endswith(".seg")])
 
     def test_damaged_identity_is_refused(self) -> None:

@@ -161,18 +161,37 @@ class LayoutTests(SnapshotTestCase):
         self.save(store, point(4), NEW)
         self.assertEqual([name for name in files.list(ROOT) if not name.endswith(".tmp")], ["3-2", "4-2", "LOCK"])
         self.successResultOf(store.close())
-        self.opened(files)
+        self.successResultOf(self.opened(files).tidy())
         self.assertEqual(files.list(ROOT), ["3-2", "4-2", "LOCK"])
 
 
 class RemovalTests(SnapshotTestCase):
-    def test_opening_removes_a_plain_file_with_a_temporary_name(self) -> None:
+    def test_tidying_removes_a_plain_file_with_a_temporary_name(self) -> None:
         """The store only creates directories with such names, but a stray file must not prevent a start."""
         files = self.make_disk()
         self.successResultOf(self.opened(files).close())
         files.create(f"{ROOT}/x.tmp").close()
-        self.opened(files)
+        self.successResultOf(self.opened(files).tidy())
         self.assertEqual(files.list(ROOT), ["LOCK"])
+
+    def test_leftovers_and_surplus_snapshots_stay_until_the_store_needs_space(self) -> None:
+        """Nobody calls ``tidy`` if the store is inside a wrapper."""
+        for use, left in (
+            (lambda store: self.successResultOf(store.reclaim()), "2-2"),
+            (lambda store: self.save(store, point(3), NEW), "3-2"),
+        ):
+            files = self.make_disk()
+            store = self.opened(files)
+            self.save(store, point(1), OLD)
+            self.save(store, point(2), OLD)
+            self.successResultOf(store.close())
+            files.mkdir(f"{ROOT}/9-2.0.tmp")
+
+            store = self.opened(files, keep=1)
+            self.assertEqual(self.load(store.reader()), OLD)
+            self.assertEqual(files.list(ROOT), ["1-2", "2-2", "9-2.0.tmp", "LOCK"])
+            use(store)
+            self.assertEqual(files.list(ROOT), [left, "LOCK"])
 
     def test_crash_while_removing_a_snapshot_leaves_no_incomplete_snapshot(self) -> None:
         """A directory that still has the name of a snapshot has all of its files (J-90)."""

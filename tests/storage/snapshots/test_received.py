@@ -31,6 +31,7 @@ class InterruptedTransferTests(SnapshotTestCase):
 
     def finish(self, store: FileStateMachine) -> None:
         """Check that nothing of an earlier transfer is left, and that the snapshot can be received again."""
+        self.done(store.tidy())
         self.assertEqual(self.unfinished(), [])
         receiver = store.receiver(self.manifest)
         self.assertEqual(receiver.position, (0, 0))
@@ -48,7 +49,7 @@ class InterruptedTransferTests(SnapshotTestCase):
         self.done(store.close())
         self.assertEqual(self.unfinished(), [])
 
-    def test_opening_the_store_deletes_the_parts_that_a_killed_process_received(self) -> None:
+    def test_next_process_deletes_the_parts_that_a_killed_process_received(self) -> None:
         self.receive(self.opened(self.files).receiver(self.manifest), 0.6)
         self.files = self.files.crash(process_only=True)
         self.assertEqual(len(self.unfinished()), 1)

@@ -179,8 +179,11 @@ class LogSubject(CrashSubject):
         self._make = make
 
     def recover(self, files: SimulatedFileSystem) -> LogContent:
-        """Open the log, read all of it, and check the recovered state against it."""
-        return self.read(*self.opened(files))
+        """Open the log, read all of it, check the recovered state against it, and let the store repair it."""
+        log, start = self.opened(files)
+        content = self.read(log, start)
+        repair(log)
+        return content
 
     def opened(self, files: SimulatedFileSystem) -> tuple[ILogStore, RecoveredState]:
         """Open the log."""
@@ -229,6 +232,11 @@ class LogSubject(CrashSubject):
         write = content.next_write()
         outcome(log.write(write))
         return content.after(write)
+
+
+def repair(log: ILogStore) -> None:
+    """Let a store make the repairs that it has put off at its opening, with a call that adds nothing to the log."""
+    outcome(log.space(0))
 
 
 def _check_report(start: RecoveredState, entries: Sequence[Entry]) -> None:

@@ -14,9 +14,9 @@ from ...raft import Entry, LogId, LogWrite
 from ...storage import ILogStore, IStateMachineStore
 from .._simfs import SimulatedFileSystem
 from ._explore import CrashSubject, Workload
-from ._logs import GatedExecutor, LogContent, LogStep, LogSubject, MakeLog, foresee, outcome, parts_of, work
+from ._logs import GatedExecutor, LogContent, LogStep, LogSubject, MakeLog, foresee, outcome, parts_of, repair, work
 from ._scripts import Script
-from ._snapshots import MakeMachineStore, SnapshotContent, content, read_newest, receive, write
+from ._snapshots import MakeMachineStore, SnapshotContent, content, read_newest, receive, tidy, write
 
 _NODE_ID = 1
 _NOTHING = bytes(32)
@@ -96,6 +96,8 @@ class NodeSubject(CrashSubject):
         log = self._make_log(files, GatedExecutor())
         store = self._make_machine(files, GatedExecutor())
         start = outcome(Deferred.fromCoroutine(recover(_NODE_ID, log, store)))
+        tidy(store)
+        repair(log)
         held = self._logs.read(log, start)
         snapshot = read_newest(store)
         index, digest = (snapshot.point.last.index, snapshot.chunks[0]) if snapshot is not None else (0, _NOTHING)

@@ -102,9 +102,10 @@ class SnapshotSubject(CrashSubject):
         self._make = make
 
     def recover(self, files: SimulatedFileSystem) -> SnapshotContent | None:
-        """Open the store, and load the newest snapshot."""
+        """Open the store, let it delete leftovers, and load the newest snapshot."""
         store = self._make(files, GatedExecutor())
         outcome(store.open())
+        tidy(store)
         return read_newest(store)
 
     def write_after_recovery(self, files: SimulatedFileSystem) -> SnapshotContent:
@@ -114,6 +115,12 @@ class SnapshotSubject(CrashSubject):
         more = content(newest.point.last.index + 1 if newest is not None else 1)
         write(store, more)
         return more
+
+
+def tidy(store: IStateMachineStore) -> None:
+    """Let the toolkit's store delete what a crash has left, as a node does once it has accepted its data."""
+    if isinstance(store, FileStateMachine):
+        outcome(store.tidy())
 
 
 def read_newest(store: IStateMachineStore) -> SnapshotContent | None:
