@@ -338,7 +338,9 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
         operator("snapshot", "--only-endpoints")
         operator("propose", "mail", '{"to": "after", "count": 1100}')
         copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
-    run("backup", backup, "--directory", copy)
+    # The failing tasks were written to the log while it was copied, so the end of the copy may be damaged.
+    saved = CliRunner().invoke(program, ["backup", str(backup), "--directory", str(copy)])
+    assert saved.exit_code in (0, 1), saved.output
     peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
     arguments = (
         "--out",
