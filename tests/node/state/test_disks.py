@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
 
+from tests.kits.simulated_nodes.node_cluster import DiskCluster
 from tests.kits.simulated_nodes.small_disks import SETTINGS, SmallDiskCluster
 from tests.kits.storage.log_store import records
 from zlayer_consensus.errors import OutOfSpace, StorageCorrupt, StorageFull, WrongApplication
 from zlayer_consensus.network import Envelope
-from zlayer_consensus.storage import read_run_ids
+from zlayer_consensus.storage import ApplyContext, IStateMachine, IWorkingDirectory, read_run_ids
 from zlayer_consensus.storage._log.record import SECTOR
 from zlayer_consensus.testing import SimulatedFileSystem
 
@@ -112,6 +115,45 @@ class StartTests(DiskTestCase):
         self.cluster.make(1)
         self.assertEqual([path for path in contents(disk) if "ff.tmp" in path or "99-1" in path], [])
         self.assertEqual(len(disk.list("/data/quarantine")), 1)
+
+
+@implementer(IStateMachine, IWorkingDirectory)
+class WorkingCopy:
+    """Keeps its state in a file on its node's disk."""
+
+    STATE = bytes(100_000)
+
+    def __init__(self, disk: SimulatedFileSystem) -> None:
+        self.disk = disk
+
+    def open(self, directory: str) -> None:
+        pass
+
+    def close(self) -> None:
+        pass
+
+    def apply(self, command: object, context: ApplyContext) -> None:
+        pass
+
+    def snapshot(self, version: int) -> Iterator[bytes]:
+        return iter([self.STATE])
+
+    async def restore(self, chunks: AsyncIterator[bytes]) -> None:
+        self.disk.create("/data/copy").write(0, b"".join([chunk async for chunk in chunks]))
+
+
+class WorkingCopyTests(SynchronousTestCase):
+    def test_machine_is_restored_in_the_space_of_an_unfinished_snapshot(self) -> None:
+        cluster = DiskCluster(self, application=lambda: (WorkingCopy(cluster.disks[1]),))
+        cluster.result(cluster.bootstrap(1).snapshot())
+        cluster.power_failure(1)
+        disk = cluster.disks[1]
+        disk.mkdir("/data/snap/99-1.0.tmp")
+        disk.create("/data/snap/99-1.0.tmp/0").write(0, 2 * WorkingCopy.STATE)
+        disk.capacity = disk.used()
+
+        cluster.make(1)
+        self.assertEqual(disk.size("/data/copy"), len(WorkingCopy.STATE))
 
 
 class RunIdTests(SynchronousTestCase):
