@@ -163,7 +163,10 @@ def _check_difference(directory: DataDirectory, force: bool, out: Output) -> Non
         "so its snapshot may be wrong"
     )
     if not force:
-        remedy = "Back up another member. If this one is right, or you have no other, add --force"
+        remedy = (
+            "Back up another member, or add --force if this one is right. Also add it if a majority is lost, because "
+            "this log may have acknowledged writes that no other survivor has"
+        )
         raise CommandFailed(f"{finding}. {remedy}", ExitCode.BROKEN_INVARIANT)
     out.note(f"{finding}. The backup does not record that, so restore cannot warn of it")
 
