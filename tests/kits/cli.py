@@ -89,6 +89,7 @@ def open_log(directory: Path, node_id: int = 1, cluster: bytes = CLUSTER, size: 
     )
     log.log = SILENT
     result(log.open())
+    result(log.space(0))  # this repairs the log, as the first write of a node does
     (directory / "snap").mkdir(exist_ok=True)  # as the snapshot store of a node does
     if made and cluster:
         result(log.adopt(Identity(node_id, b"", cluster)))

@@ -132,7 +132,7 @@ class StandingAsideTests(ProcessesTestCase):
         self.assertEqual(await self.total_in_backup(3), 1)
         for command in ("status", "doctor"):
             report = " ".join((await self.command(command)).stdout.split())
-            self.assertRegex(report, "node-3 .* stands aside.*backup --stale")
+            self.assertRegex(report, "node-3 .* stands aside.*zconsensus snapshot MEMBER")
 
         await self.restart(3, "GOOD")
         await self.assert_all_have(1)

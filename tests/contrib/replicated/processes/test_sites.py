@@ -148,6 +148,7 @@ def test_board_stays_live_through_leader_failure_and_site_restart_until_access_e
     site.wait(TIMEOUT)
     bert.shows("Reconnecting")
     start_site()
+    wait_for(lambda: request(port)[0] == 200)  # a tab that was hidden has not yet noticed the restart
     anna.shows("secret", but_not="Reconnecting")
     for number in range(9):
         anna.submit(text=f"card {number}")
