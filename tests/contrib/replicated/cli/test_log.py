@@ -27,7 +27,9 @@ def run(*arguments: object, exit_code: int = 0) -> str:
 
 def commands(directory: Path, *options: str) -> list[Any]:
     lines = map(json.loads, run("dump", directory, "--type=command", "--json", *options).splitlines())
-    return [each for each in lines if each["kind"] == "entry"]
+    entries = [each for each in lines if each["kind"] == "entry"]
+    # The verdict on a probation comes after some time, so a copy of its directory may or may not have that entry.
+    return [each for each in entries if each.get("evaluated") != "verdict"]
 
 
 def write_log(directory: Path, *payloads: bytes, node_id: int = 1) -> Path:
