@@ -105,6 +105,9 @@ class Fleet:
 
         with self.client(at) as client:
             wait_for(f"the voters {voters} and the learners {learners} at {at}", are_as_expected)
+            # A node shows a change before it is committed, and until then the leader refuses the next one.
+            last = client.status().last.index
+            wait_for(f"the commit of entry {last}", lambda: client.status().commit_index >= last)
 
     @contextmanager
     def request(self, name: str, method: str, path: str, body: str, token: str) -> Iterator[HTTPResponse]:
