@@ -12,6 +12,7 @@ from bisect import bisect_right
 from typing import NamedTuple
 from zlib import crc32
 
+from ...errors import StorageCorrupt
 from ...raft import HardState, LogId
 from .record import Batch, record_bound
 
@@ -274,8 +275,14 @@ class Segment:
             self._point_due = offset + POINT_SPACING
 
     def locate(self, index: int) -> tuple[int, int]:
-        """Return the offset from which to read to find an entry, and the last index that can be found from there."""
+        """Return the offset from which to read to find an entry, and the last index that can be found from there.
+
+        :raises StorageCorrupt: if the segment claims the entry, but has no record with it.
+        """
         at = bisect_right(self._point_indexes, index) - 1
+        if at < 0:
+            raise StorageCorrupt(self.path, SEGMENT_HEADER, f"entry {index} is missing", index, self.last)
+
         following = at + 1
         if following < len(self._point_indexes):
             limit = self._point_indexes[following] - 1
