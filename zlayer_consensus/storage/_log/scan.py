@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -323,6 +324,6 @@ def _walk(window: Window, segment: Segment, offset: int, first: int, last: int) 
                     if entry.index == expected and expected <= last:
                         expected += 1
                         yield entry
-        except BadRecord as error:
+        except (ValueError, struct.error) as error:  # in a sealed segment, only the checksum has been verified
             raise StorageCorrupt(segment.path, offset, str(error), expected, last) from None
         offset += header.size
