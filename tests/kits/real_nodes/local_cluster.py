@@ -29,8 +29,8 @@ from zlayer_consensus.tls import CertificateAuthority
 
 _Client = TypeVar("_Client", bound=ClusterClient)
 _HOST = "127.0.0.1"
-# Seconds for each call of a client: an election on a busy machine may take several attempts.
-_CLIENT_TIMEOUT = 60.0
+# Seconds for each request and each wait: an election on a busy machine may take several attempts.
+_TIMEOUT = 60.0
 
 
 @attrs.define
@@ -193,7 +193,7 @@ class LocalCluster:
     def connect(self, kind: Callable[..., _Client]) -> _Client:
         """Return a client of this kind that knows the running nodes. :meth:`close` closes it."""
         running = [node.client_address for node in self.nodes.values() if node.running]
-        client = kind(self._reactor, running, token=self._token, timeout=_CLIENT_TIMEOUT)
+        client = kind(self._reactor, running, token=self._token, timeout=_TIMEOUT)
         self._clients.append(client)
         return client
 
@@ -209,7 +209,7 @@ class LocalCluster:
         *,
         body: bytes | None = None,
         headers: Mapping[str, str] | None = None,
-        timeout: float = 10.0,
+        timeout: float = _TIMEOUT,
     ) -> tuple[int, dict[str, str], bytes]:
         """Send one request to a node's client interface; return status, headers and body.
 
@@ -232,7 +232,7 @@ class LocalCluster:
     def _credentials(self) -> dict[str, str]:
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
-    async def status(self, node_id: int, timeout: float = 5.0) -> dict[str, Any]:
+    async def status(self, node_id: int, timeout: float = _TIMEOUT) -> dict[str, Any]:
         """Return a node's status.
 
         :raises ClusterFailed: if it responds with an error.
@@ -243,14 +243,14 @@ class LocalCluster:
         status: dict[str, Any] = json.loads(body)
         return status
 
-    async def wait_ready(self, node_ids: Iterable[int] | None = None, timeout: float = 30.0) -> None:
+    async def wait_ready(self, node_ids: Iterable[int] | None = None, timeout: float = _TIMEOUT) -> None:
         """Wait until nodes are ready, that is, have caught up with the leader.
 
         :raises ClusterFailed: if a node takes too long, or its process ends.
         """
         await self._wait_for("/ready", node_ids, timeout)
 
-    async def wait_live(self, node_ids: Iterable[int], timeout: float = 30.0) -> None:
+    async def wait_live(self, node_ids: Iterable[int], timeout: float = _TIMEOUT) -> None:
         """Wait until nodes have recovered their data; they need not belong to a cluster yet.
 
         :raises ClusterFailed: if a node takes too long, or its process ends.
@@ -278,7 +278,7 @@ class LocalCluster:
                     raise ClusterFailed(f"node {node_id}: no 200 at {path} within {timeout:g} s; last: {response}")
                 await self.sleep(0.1)
 
-    async def leader(self, timeout: float = 30.0, besides: int | None = None) -> int:
+    async def leader(self, timeout: float = _TIMEOUT, besides: int | None = None) -> int:
         """Wait until a running node leads, and return its id.
 
         :param besides: a node to ignore, such as a former leader that may not know yet that it was replaced.

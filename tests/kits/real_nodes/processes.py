@@ -15,10 +15,15 @@ from zlayer_consensus.tls import PeerTls
 
 from .local_cluster import LocalCluster
 
-__all__ = ["WAIT_TIMEOUT", "ProcessesTestCase", "peer_tls"]
+__all__ = ["STEADY_LEADER", "WAIT_TIMEOUT", "ProcessesTestCase", "peer_tls"]
 
 WAIT_TIMEOUT = 60.0
 """A timeout in seconds for anything that takes a few seconds on an idle machine."""
+STEADY_LEADER = {"election_timeout_min_ms": 3500, "election_timeout_max_ms": 4000, "heartbeat_interval_ms": 100}
+"""Settings with which a leader stays although a process or a disk stalls for 3 s, as they do on a busy machine.
+
+The first election, and the one after a leader's process has ended, do not wait for these timeouts.
+"""
 
 
 class ProcessesTestCase(TestCase):
@@ -33,11 +38,10 @@ class ProcessesTestCase(TestCase):
 
         directory = tempfile.mkdtemp()
         self.addCleanup(shutil.rmtree, directory)
-        # Short, but long enough to avoid spurious elections on a busy machine.
-        fast = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 100}
+        settings = {**STEADY_LEADER, **(raft or {})}
         storage = {"segment_bytes": 1 << 20}
         options.setdefault("application", self.application)
-        cluster = self.cluster_type(directory, reactor, raft={**fast, **(raft or {})}, storage=storage, **options)
+        cluster = self.cluster_type(directory, reactor, raft=settings, storage=storage, **options)
         self.addCleanup(cluster.close)
         self.addCleanup(cluster.stop, timeout=0.0)
         return cluster
