@@ -7,9 +7,6 @@ from itertools import islice
 
 import zlayer_consensus as zc
 
-MARK = "leases are listed"
-"""The query function prints this, so that a test can count its calls in the output of a process."""
-
 
 @dataclass(frozen=True)
 class Lease:
@@ -42,7 +39,6 @@ def _apply(state: State, command: Grant) -> int:
 
 
 def _query(state: State, query: Leases) -> list[Lease]:
-    print(MARK, flush=True)
     return list(islice(state.leases.values(), query.limit))
 
 
