@@ -62,14 +62,17 @@ class DisasterTestCase(ProcessesTestCase):
         return gone
 
     async def wait_converged(self, cluster: LocalCluster, node_ids: Iterable[int]) -> dict[str, Any]:
-        """Waits until the nodes have applied the same entries, and returns the status of the first."""
+        """Waits until the nodes have stored and applied the same entries, and returns the status of the first."""
         end = time.monotonic() + WAIT_TIMEOUT
         while True:
             try:
                 seen = [await cluster.status(node_id) for node_id in node_ids]
             except ClusterFailed:  # a node that has just started contacts its peers before it responds
                 seen = []
-            if len({(each["last_applied"], each["last"]["index"]) for each in seen}) == 1:
+            indexes = {
+                index for each in seen for index in (each["last_applied"], each["durable"], each["last"]["index"])
+            }
+            if len(indexes) == 1:
                 self.assertEqual(1, len({each["application_status"]["keys"]["digest"] for each in seen}))
                 return seen[0]
             self.assertLess(time.monotonic(), end, seen)
@@ -186,6 +189,16 @@ class DamagedNodeTests(DisasterTestCase):
             self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim
 
+    async def wait_promoted(self, cluster: LocalCluster) -> None:
+        """Waits until the leader has made all members voters."""
+        end = time.monotonic() + WAIT_TIMEOUT
+        while True:
+            status = await cluster.status(await cluster.leader())
+            if {each["role"] for each in status["members"]} == {"voter"} and not status["joint"]:
+                return
+            self.assertLess(time.monotonic(), end, status["members"])
+            await cluster.sleep(0.05)
+
     async def replace_member(self, cluster: LocalCluster, victim: int, keys: list[str]) -> None:
         """Replaces the member, and checks that the new one has all data and counts towards a majority."""
         data = self.data(cluster, victim)
@@ -203,6 +216,7 @@ class DamagedNodeTests(DisasterTestCase):
             self.assertLess(time.monotonic(), end, body)
             await cluster.sleep(0.1)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
+        await self.wait_promoted(cluster)
         await self.put(cluster, await cluster.leader(), ["after"])
         await self.wait_converged(cluster, cluster.nodes)
         self.assertEqual([], await self.missing(cluster, victim, [*keys, "after"]))
@@ -219,8 +233,10 @@ class DamagedNodeTests(DisasterTestCase):
             record = [each for each in records(newest) if each.entries][5]
             flip(newest, record.position + 80)
 
-        cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(20)]
-        await self.put(cluster, 1, keys)
+        cluster, keys = await self.start_cluster(3), [f"key-{n}" for n in range(8)]
+        for key in keys:
+            await self.put(cluster, 1, [key])
+            await self.wait_converged(cluster, cluster.nodes)  # a follower that lags stores many entries in one record
         await self.replace_member(cluster, await self.damage_follower(cluster, flip_bit), keys)
 
     async def test_member_that_lost_its_log_files_refuses_to_start_and_can_be_replaced(self) -> None:
@@ -424,7 +440,7 @@ class BackupTests(DisasterTestCase):
         )
         request = VoteRequest(target["term"] + 100, LogId(target["term"] + 99, 10**6), 1, False, True)
         with self.assertRaises(ClusterMismatch):
-            await network.call(new.nodes[1].peer_address, envelope, request, 5)
+            await network.call(new.nodes[1].peer_address, envelope, request, WAIT_TIMEOUT)
         self.assertEqual(target["term"], (await new.status(1))["term"])
         self.assertEqual("rot", self.damaged_backup(old)["verdict"])
 
