@@ -325,7 +325,9 @@ class AbuseTests(abuse.AbuseCases):
         self.write_during_a_transfer()
         self.assertEqual(self.send("client", request("DELETE", "/v1/members/2", {}))[0].status, 200)
         self.assert_refused(410, self.message(REQUESTS["vote"], **second), name="node-2")
-        self.cluster.kill(2)
+        assert other.process is not None
+        other.process.kill()  # unless it has ended by itself, as a removed node does
+        other.process.wait()
         self.before = self.state()
 
     def forged_leaders(self) -> list[RpcRequest]:

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, NamedTuple
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
+from tests.kits.real_nodes.processes import STEADY_LEADER
 from tests.kits.web.sessions import session_headers
 from zlayer_consensus.network import (
     Envelope,
@@ -94,8 +95,7 @@ class AbuseCases(SynchronousTestCase):
 
         directory = tempfile.TemporaryDirectory()
         cls.addClassCleanup(directory.cleanup)
-        # Long enough that nobody campaigns on a busy machine, because terms are compared.
-        raft = {"election_timeout_min_ms": 1000, "election_timeout_max_ms": 1500, "heartbeat_interval_ms": 50}
+        raft = {**STEADY_LEADER, "heartbeat_interval_ms": 50}
         raft["max_pending_proposals"] = PENDING
         raft["digest_interval"] = 0  # so that only writes change the log
         # A chunk behind a gap waits for half of rpc_timeout. That must end before the next election.
