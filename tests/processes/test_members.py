@@ -149,6 +149,7 @@ class MemberTests(ProcessesTestCase):
         leader = await cluster.leader()
         down, gone = (node for node in cluster.nodes.values() if node.node_id != leader)
         cluster.kill(down.node_id, signal.SIGTERM)
+        self.assertIsNotNone(await self.wait_exit(cluster, down))
         added = cluster.add_node()
         await cluster.wait_live([added.node_id], timeout=WAIT_TIMEOUT)
         client = cluster.connect(ClusterClient)
