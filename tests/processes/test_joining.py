@@ -130,7 +130,9 @@ class Fleet:
             return response.status
 
     def check_that_nothing_has_leaked(self, *members_secrets: str) -> None:
-        """Check that no token and no secret is in a Raft log, a snapshot or the output of a program."""
+        """Kill the nodes. Check that no token or secret is in a Raft log, a snapshot or the output of a program."""
+        for name in self.nodes:
+            self.kill(name)  # a running node renames and deletes files
         files = [*self.directory.glob("*.log"), *self.directory.glob("*/state/data/**/*")]
         written = b"".join(path.read_bytes().rstrip(b"\0") for path in files if path.is_file())
         assert fleet.hash_of(self.tokens[0]).encode() in written
