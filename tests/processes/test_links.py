@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.applications import keys
 from tests.kits.network.machines import INIT, MISSING, Machines
+from tests.kits.real_nodes.processes import STEADY_LEADER
 
 CLUSTER = rf"""{INIT}
 export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
@@ -25,6 +26,7 @@ class LinkTests(SynchronousTestCase):
         machines = Machines()
         self.addCleanup(machines.close)
         settings = f"export ZCONSENSUS_NODE__TRANSPORT={transport}\n"
+        settings += "".join(f"export ZCONSENSUS_RAFT__{key.upper()}={value}\n" for key, value in STEADY_LEADER.items())
         return machines.type(settings + CLUSTER + script, timeout=200)
 
     def test_leader_with_wrong_mtu_is_diagnosed_and_writes_still_succeed(self) -> None:
