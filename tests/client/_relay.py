@@ -21,6 +21,8 @@ class Relay:
         self.address = f"127.0.0.1:{self.port}"
         self.accepted = 0
         self.requests = bytearray()
+        self.dropped: set[socket.socket] = set()
+        """The sockets from which something was dropped after :meth:`forget`."""
         self.on_request: Callable[[bytes], bytes] = lambda data: data
         self.on_response: Callable[[bytes, socket.socket], bytes] = lambda data, _: data
         """Gets data and the client's socket, and returns what to pass on. An ``OSError`` ends the connection."""
@@ -47,7 +49,9 @@ class Relay:
     def _pass(self, source: socket.socket, target: socket.socket, change: Callable[[bytes], bytes]) -> None:
         with suppress(OSError):
             while data := source.recv(1 << 16):
-                if source not in self._forgotten:
+                if source in self._forgotten:
+                    self.dropped.add(source)
+                else:
                     target.sendall(change(data))
         with suppress(OSError):
             target.shutdown(socket.SHUT_RDWR)

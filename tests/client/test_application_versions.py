@@ -48,7 +48,7 @@ def call(address: str, own: Any, value: Any, name: str = "app") -> Any:
     reactor = private_reactor()
 
     async def send() -> Any:
-        client = ApplicationClient(reactor, own.application.replace(name=name), [address])
+        client = ApplicationClient(reactor, own.application.replace(name=name), [address], timeout=60)
         try:
             return await (client.query(value) if isinstance(value, zc.Query) else client.propose(value))
         finally:

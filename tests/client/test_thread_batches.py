@@ -161,7 +161,7 @@ def test_close_fails_the_calls_that_wait_and_sends_none(scene: Scene) -> None:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore::pytest.PytestUnraisableExceptionWarning")
 def test_ctrl_c_at_any_point_of_a_call_neither_fails_nor_repeats_that_of_another_thread() -> None:
-    """The interrupted call has the shorter timeout, so it is the one that starts the request of both."""
+    """The interrupted call is held only briefly, so it is the one that starts the request of both."""
 
     def interrupt(_frame: object, event: str, _argument: object) -> None:
         if event in ("call", "c_return") and next(events) == point:
@@ -174,10 +174,11 @@ def test_ctrl_c_at_any_point_of_a_call_neither_fails_nor_repeats_that_of_another
             scene, events = Scene(monkeypatch), count()
             scene.start("slow")
             other = scene.start("other")
-            with suppress(Interrupt, ClusterUnreachable):
+            monkeypatch.setattr(_batches, "_THREAD_HOLD_SECONDS", 0.02)
+            with suppress(Interrupt):
                 try:
                     sys.setprofile(interrupt)
-                    scene.read("interrupted", timeout=0.2)
+                    scene.read("interrupted", timeout=30)
                 finally:
                     sys.setprofile(None)
             scene.release()
