@@ -171,7 +171,8 @@ app = FastAPI(lifespan=lifespan)
     Path("server.py").write_text(PROGRAM + text, encoding="utf-8")
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    ended = python("-m", "uvicorn", "server:app", "--port", "0")
+    # The server reports its start from another thread, so these lines could follow the node's last one.
+    ended = python("-m", "uvicorn", "server:app", "--port", "0", "--log-level", "warning")
     assert ended.returncode == code, ended.stderr
     assert ended.stderr.endswith(f"(exit code {int(code)})\n")
     assert ended.stdout == ("" if variables else "main runs\n")

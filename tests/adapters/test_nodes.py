@@ -367,7 +367,7 @@ def test_program_grows_from_three_members_to_five_and_back_by_its_own_calls(tmp_
         for n in (4, 5):
             nodes[n] = start(n, {n: addresses[n]}, join=[addresses[1]])
             assert nodes[n - 2].add_member(n, addresses[n], timeout=TIMEOUT).voter_ids == set(range(1, n + 1))
-        assert nodes[3].members().voter_ids == addresses.keys()
+        wait_for(lambda: nodes[3].members().voter_ids == addresses.keys())
         assert nodes[1].transfer_leadership(5, timeout=TIMEOUT) == 5
         assert nodes[4].propose("b", timeout=TIMEOUT) == ["a", "b"]
         nodes[1].remove_member(4, timeout=TIMEOUT)

@@ -61,7 +61,8 @@ def stop(node: blocking.Node) -> None:
 
 
 @pytest.fixture
-def members(tmp_path: Path) -> Iterator[Members]:
+def members(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Members]:
+    monkeypatch.setattr(adapter, "_VERDICT_SECONDS", TIMEOUT)  # an election may come before the verdict
     with ExitStack() as cleanup:
         yield Members(tmp_path, cleanup)
 

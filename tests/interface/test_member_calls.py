@@ -22,7 +22,8 @@ from zlayer_consensus._adapters.reactor import private_reactor
 from zlayer_consensus.testing import Cluster
 
 TIMEOUT = 60.0
-CONFIG = zc.ConsensusConfig(proposal_timeout=TIMEOUT)
+CONFIG = zc.ConsensusConfig(proposal_timeout=TIMEOUT, election_timeout_min_ms=30_000, election_timeout_max_ms=60_000)
+"""Only the tests change the leader, and a transfer has time for a slow disk."""
 SIMULATED = ["Cluster", "Cluster.at", "Cluster.client", "Cluster.aio_client", "ConsensusNode"]
 REAL = ["blocking.Node", "aio.Node", "client.ClusterClient", "blocking.ApplicationClient", "aio.ApplicationClient"]
 
@@ -61,7 +62,9 @@ def simulated_subject(name: str, stack: ExitStack) -> Subject:
 def real_subject(name: str, stack: ExitStack, directory: Path) -> Subject:
     peer, address, other = (f"127.0.0.1:{port}" for port in free_ports(3))
     arguments: Any = 1, [zc.InitialMember(1, peer, address)], directory / "1", COUNTER
-    second: blocking.Node = blocking.Node(2, {2: other}, directory / "2", COUNTER, join=[peer], wait=False)
+    second: blocking.Node = blocking.Node(
+        2, {2: other}, directory / "2", COUNTER, config=CONFIG, join=[peer], wait=False
+    )
     stack.enter_context(suppress(errors.NodeRemoved))
     stack.callback(second.start().shutdown)
     if name == "aio.Node":

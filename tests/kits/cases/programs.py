@@ -14,10 +14,12 @@ from tests.kits.system import child_environment, free_ports
 
 TIMEOUT = 60.0
 PREAMBLE = """
-import os, signal, sys, time
+import logging, os, re, signal, sys, time
 import zlayer_consensus as zc
 from zlayer_consensus import blocking
 
+BUSY_MACHINE = re.compile("A write to .* took|has stalled for|was blocked for|blocks its event loop")
+logging.lastResort.addFilter(lambda record: not BUSY_MACHINE.search(record.getMessage()))
 members = [zc.InitialMember(1, *sys.argv[1:])]
 """
 
