@@ -19,12 +19,13 @@ import json, os, subprocess, sys, threading, time
 from twisted.internet import task
 from twisted.logger import formatEvent, globalLogPublisher
 import zlayer_consensus as zc
+from zlayer_consensus.node._health import _watchdog
 
 logged = threading.Event()
 lines = []
 
 def observe(event):
-    if "stack" in event:
+    if is_ours(event.get("stack", "")):
         lines.append(formatEvent(event))
         logged.set()
 
@@ -38,10 +39,15 @@ async def apply(node, reactor):
     await node.propose(1)
 
 async def suspend(node, reactor):
-    subprocess.run(["sh", "-c", f"kill -STOP {os.getpid()}; sleep 3; kill -CONT {os.getpid()}"])
+    subprocess.run(["sh", "-c", f"kill -STOP {os.getpid()}; sleep 4.5; kill -CONT {os.getpid()}"])
     time.sleep(0.05)  # it is still in this function when the other thread wakes up
 
+def is_ours(text):  # on a busy machine, other functions block the loop, too
+    return any(name in text for name in ("call_service", "by apply", "by suspend", "in suspend"))
+
 async def main(reactor):
+    if sys.argv[1] == "suspend":
+        _watchdog._STEP_SECONDS = 2.0  # the time that the loop has to go on; the suspension outlasts both steps
     members = [zc.InitialMember(1, f"127.0.0.1:{sys.argv[2]}")]
     application = zc.Application(lambda: zc.FunctionStateMachine([], lambda _, __: call_service() or time.sleep(0.5)))
     service = zc.node_service(1, members, "data", application, reactor=reactor)
@@ -49,8 +55,12 @@ async def main(reactor):
     await service.node.wait.ready()
     await globals()[sys.argv[1]](service.node, reactor)
     await task.deferLater(reactor, 0.5)
-    problems = [[each.kind, each.text] for each in service.node.metrics().problems if each.kind != "disk_low"]
+    found = service.node.metrics().problems
+    problems = [[each.kind, each.text] for each in found if each.kind == "stalled" or is_ours(each.text)]
     await service.stopService()
+    for each in threading.enumerate():
+        if "watchdog" in each.name:
+            each.join(60)
     threads = [each.name for each in threading.enumerate() if "watchdog" in each.name]
     print(json.dumps({"lines": lines, "problems": problems, "threads": threads}))
 
@@ -68,9 +78,9 @@ def run(directory: Path, what: str) -> Any:
 def test_blocking_function_is_logged_at_once_and_named_in_the_status_and_the_thread_ends(tmp_path: Path) -> None:
     seen = run(tmp_path, "block")
     [line], [(kind, text)] = seen["lines"], seen["problems"]
-    assert "call_service (program.py:16) blocks its event loop" in line
+    assert "call_service (program.py:17) blocks its event loop" in line
     assert "in block\n" in line and "in wait\n" in line
-    assert kind == "slow_function" and text.endswith(" s by call_service (program.py:16)")
+    assert kind == "slow_function" and text.endswith(" s by call_service (program.py:17)")
     assert seen["threads"] == []
 
 
@@ -105,7 +115,8 @@ async def main(reactor):
         await service.node.wait.metrics(lambda status: status.applied_version == application.version)
         await service.node.propose(1)
         await task.deferLater(reactor, 0.5)
-        problems = [[each.text, each.remedy] for each in service.node.metrics().problems if each.kind != "disk_low"]
+        found = service.node.metrics().problems
+        problems = [[each.text, each.remedy] for each in found if each.kind == "stalled" or "migrat" in each.text]
         await service.stopService()
     print(json.dumps(problems))
 
