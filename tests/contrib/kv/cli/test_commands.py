@@ -80,8 +80,11 @@ class KeyCommandTests(RemoteTestCase):
         for key in ("colour", "color", "shape"):
             self.run_program("kv", "put", key, "")
         completion = ShellComplete(program, {}, "zconsensus", "_ZCONSENSUS_COMPLETE")
-        self.assertEqual([each.value for each in completion.get_completions(["kv", "get"], "col")], ["color", "colour"])
-        self.assertEqual([each.value for each in completion.get_completions(["transfer"], "2")], ["2"])
+        with patch.object(_remote, "_COMPLETION_TIMEOUT", 60.0):
+            keys = completion.get_completions(["kv", "get"], "col")
+            members = completion.get_completions(["transfer"], "2")
+        self.assertEqual([each.value for each in keys], ["color", "colour"])
+        self.assertEqual([each.value for each in members], ["2"])
         self.cluster.down = {ONE, TWO}
         self.assertEqual(completion.get_completions(["kv", "get"], "col"), [])
 

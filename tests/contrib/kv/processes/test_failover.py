@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import pytest
-from twisted.internet import reactor
-from twisted.internet.interfaces import IReactorTime
-from twisted.internet.task import deferLater
 
+from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.contrib.kv import KeyValueClient, Put
+from zlayer_consensus.contrib.kv import KeyValueClient, Lease, Put
+
+
+async def until_renewed(cluster: LocalCluster, lease: Lease) -> None:
+    """Wait for the next renewal of a lease, which must not be lost meanwhile."""
+    before = lease.remaining
+    while (remaining := lease.remaining) <= before:
+        assert lease.alive
+        before = remaining
+        await cluster.sleep(0.05)
 
 
 class FailoverTests(ProcessesTestCase):
@@ -21,12 +28,14 @@ class FailoverTests(ProcessesTestCase):
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         client, rival = cluster.connect(KeyValueClient), cluster.connect(KeyValueClient)
         async with client.watch(b"key") as watch:
-            async with client.lock(b"lock", ttl=6) as lock:
-                waiting = rival.lock(b"lock", ttl=6).acquire()
+            async with client.lock(b"lock", ttl=20) as lock:
+                waiting = rival.lock(b"lock", ttl=20).acquire()
                 await client.put(b"key", b"before")
-                await deferLater(IReactorTime(reactor), 1)
+                while (await client.range(b"lock/")).count < 2:
+                    await cluster.sleep(0.05)
                 cluster.kill(await cluster.leader(WAIT_TIMEOUT))
-                await deferLater(IReactorTime(reactor), lock.lease.ttl)
+                await cluster.leader(WAIT_TIMEOUT)  # by now, no reply of the former leader is on its way
+                await until_renewed(cluster, lock.lease)
                 self.assertTrue((await client.txn([lock.guard], [Put(b"key", b"after")])).succeeded)
                 self.assertNoResult(waiting)
             self.assertGreater((await waiting).token, lock.token)

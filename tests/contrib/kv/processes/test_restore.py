@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from zlayer_consensus.cli import program
+from zlayer_consensus.contrib.kv import KeyValueClient
 
 
 @pytest.mark.slow
@@ -30,11 +31,9 @@ class RestoreTests(ProcessesTestCase):
         self.assertEqual(found.exit_code, 0, found.output)
         return [json.loads(line) for line in found.stdout.splitlines()]
 
-    async def put(self, cluster: LocalCluster, node_id: int, key: str) -> int:
-        """Put a key, and return the revision."""
-        code, _, body = await cluster.request(node_id, "PUT", f"/v1/kv/{key}", body=b"value")
-        self.assertEqual(code, 200, body)
-        return int(json.loads(body)["revision"])
+    async def put(self, cluster: LocalCluster, key: str) -> int:
+        """Put a key once, even if the leader changes, and return the revision."""
+        return (await cluster.connect(KeyValueClient).put(key, b"value")).revision
 
     async def restore(self, backup: Path) -> LocalCluster:
         new = self.new_cluster()
@@ -57,27 +56,28 @@ class RestoreTests(ProcessesTestCase):
         [(_digest, count, revision)] = {(each["digest"], each["keys"], each["revision"]) for each in stores}
         self.assertEqual(count, 1)
         self.assertGreater(revision, lost)
-        self.assertEqual(await self.put(new, 1, "after"), revision + 1)
+        self.assertEqual(await self.put(new, "after"), revision + 1)
         for old in (kept, lost):
             self.assertEqual((await new.request(1, "GET", f"/v1/kv/kept?revision={old}"))[0], 410)
 
     async def test_store_from_a_backup_repeats_no_revision(self) -> None:
         old = await self.start_cluster()
         backup = Path(old.directory, "state.backup")
-        kept = await self.put(old, 1, "kept")
+        kept = await self.put(old, "kept")
         self.run_cli("backup", "--endpoints", old.nodes[2].url, backup)
-        lost = await self.put(old, 1, "lost")
+        lost = await self.put(old, "lost")
         await self.assert_goes_on_above(await self.restore(backup), kept, lost)
 
     async def test_store_from_the_directory_of_a_survivor_repeats_no_revision(self) -> None:
         old = await self.start_cluster()
         backup = Path(old.directory, "state.backup")
-        leader = await old.leader()
-        survivor = leader % 3 + 1
-        kept = await self.put(old, leader, "kept")
+        survivor = await old.leader() % 3 + 1
+        kept = await self.put(old, "kept")
         self.assertEqual((await old.request(survivor, "GET", "/v1/kv/kept"))[0], 200)
+        while (status := await old.status(survivor, WAIT_TIMEOUT))["durable"] < status["last_applied"]:
+            await old.sleep(0.05)
         old.kill(survivor)
-        lost = await self.put(old, leader, "lost")
+        lost = await self.put(old, "lost")
         old.stop(timeout=0.0)
         self.run_cli("backup", "--directory", Path(old.nodes[survivor].directory, "data"), backup)
         await self.assert_goes_on_above(await self.restore(backup), kept, lost)
