@@ -22,12 +22,24 @@ from ._keys import Keys
 from ._monitor import StatusMonitor
 from ._program import run_with_cluster
 
-__all__ = ["LONG_TIMEOUTS", "SHORT_TIMEOUTS", "STORAGE", "WAIT_TIMEOUT", "Harness", "run_concurrently", "run_scenario"]
+__all__ = [
+    "LONG_TIMEOUTS",
+    "SHORT_TIMEOUTS",
+    "STEADY_TIMEOUTS",
+    "STORAGE",
+    "WAIT_TIMEOUT",
+    "Harness",
+    "run_concurrently",
+    "run_scenario",
+]
 
 # For scenarios that need quick elections.
 SHORT_TIMEOUTS = {"election_timeout_min_ms": 500, "election_timeout_max_ms": 1000, "heartbeat_interval_ms": 100}
-# For scenarios in which no election may happen, even on a busy machine.
+# For scenarios in which a short stall must cause no election.
 LONG_TIMEOUTS = {"election_timeout_min_ms": 2000, "election_timeout_max_ms": 3000, "heartbeat_interval_ms": 200}
+# For scenarios in which no election may happen, even on a busy machine. The first election waits only for the
+# difference of the two timeouts, and that after a leader's exit for neither.
+STEADY_TIMEOUTS = {"election_timeout_min_ms": 10_000, "election_timeout_max_ms": 11_000, "heartbeat_interval_ms": 200}
 # The smallest segments, so that the log has many and some are purged.
 STORAGE = {"segment_bytes": 1 << 20}
 # A timeout in seconds for anything that takes a few seconds on an idle machine.

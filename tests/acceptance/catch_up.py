@@ -15,7 +15,7 @@ from typing import Any
 from tests.kits.system import ClusterFailed
 
 from ._clients import Client, Register
-from ._harness import LONG_TIMEOUTS, Harness, run_concurrently, run_scenario
+from ._harness import STEADY_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._monitor import Violation
 
 __all__ = ["CatchUp", "main", "settings"]
@@ -24,7 +24,7 @@ __all__ = ["CatchUp", "main", "settings"]
 def settings(entries: int) -> dict[str, Any]:
     """Return settings under which a log of this length is purged several times, and snapshots use small chunks."""
     return {
-        **LONG_TIMEOUTS,
+        **STEADY_TIMEOUTS,
         "snapshot_logs_since_last": max(100, entries // 10),
         "max_in_snapshot_log_to_keep": 50,
         "_snapshot_chunk_bytes": 65536,
@@ -100,7 +100,7 @@ class CatchUp:
         node = self._harness.cluster.nodes[node_id]
         value = {"id": node_id, "peer_address": node.peer_address, "client_address": node.client_address}
         leader = await self._harness.leader()
-        response = await self._harness.http.post(leader, "/v1/members", value)
+        response = await self._harness.http.post(leader, "/v1/members", value, timeout=WAIT_TIMEOUT)
         if response.code != 200:
             raise ClusterFailed(f"node {node_id} was not added: {response.body!r}")
 

@@ -19,7 +19,7 @@ import attrs
 from tests.kits.system import ClusterFailed
 
 from ._clients import Client, content
-from ._harness import LONG_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
+from ._harness import STEADY_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._http import NoResponse, Request, Response
 from ._keys import JSON, Contents, Keys
 from ._monitor import Violation
@@ -27,7 +27,7 @@ from ._monitor import Violation
 __all__ = ["RAFT", "AtEveryNode", "ExactlyOnce", "TooLarge", "Wiped", "main"]
 
 RAFT = {
-    **LONG_TIMEOUTS,
+    **STEADY_TIMEOUTS,
     "digest_interval": 0,
 }  # no digest entries, because one check expects that the log does not grow
 _LIMIT = 1544 << 10

@@ -10,26 +10,34 @@ leader and written new values must never return an old value to a linearizable r
 from __future__ import annotations
 
 import argparse
-import os
+import re
 import sys
 import time
 from collections import Counter
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
+from pathlib import Path
 from typing import Any
 
 from tests.kits.system import ClusterFailed
 
 from ._clients import Client, Register
-from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
+from ._harness import (
+    LONG_TIMEOUTS,
+    SHORT_TIMEOUTS,
+    STEADY_TIMEOUTS,
+    WAIT_TIMEOUT,
+    Harness,
+    run_concurrently,
+    run_scenario,
+)
 from ._http import NoResponse
 from ._monitor import Violation
 
 __all__ = ["StoppedFollower", "StoppedLeader", "main"]
 
-# How often the scenario is retried if the machine is so slow that the leader changes anyway.
-_TRIES = 5
 # The node whose election timeouts are practically infinite.
 _NEVER_TIMES_OUT = 1
+_ENDLESS_TIMEOUTS = {"election_timeout_min_ms": 500_000, "election_timeout_max_ms": 1_000_000}
 
 
 async def keep_writing(harness: Harness, client: Client, register: Register) -> None:
@@ -39,8 +47,23 @@ async def keep_writing(harness: Harness, client: Client, register: Register) -> 
         await harness.sleep(0.005)
 
 
+async def restart_with_election_timeouts(harness: Harness, node_id: int, timeouts: Mapping[str, int]) -> None:
+    """Give one node other election timeouts than the rest."""
+    path = Path(harness.cluster.nodes[node_id].directory, "node.toml")
+    text = path.read_text("utf-8")
+    for name in ("election_timeout_min_ms", "election_timeout_max_ms"):
+        text = re.sub(rf"{name} = \d+", f"{name} = {timeouts[name]}", text)
+    path.write_text(text, "utf-8")
+
+    harness.kill([node_id])
+    harness.restart([node_id])
+    await harness.cluster.wait_ready([node_id], timeout=WAIT_TIMEOUT)
+
+
 class StoppedFollower:
     """Suspends a follower while writes continue, and checks that the term and the leader stay the same.
+
+    The others have longer election timeouts than this follower, so that a busy machine causes no election.
 
     :param seconds: how long it is stopped.
     """
@@ -64,32 +87,26 @@ class StoppedFollower:
 
     async def _suspend(self) -> None:
         harness = self._harness
-        for _ in range(_TRIES):
-            leader = await harness.leader()
-            term = (await harness.monitor.status(leader))["term"]
-            before = self._register.acknowledged
-            follower = next(node_id for node_id in harness.running if node_id != leader)
-            harness.pause(follower)
-            await harness.sleep(self._seconds)
-            # If the leader has changed already, the suspended follower cannot have caused it.
-            same_leader = (await harness.monitor.status(leader))["term"] == term
-            during = self._register.acknowledged
-            harness.unpause(follower)
-            if not same_leader:
-                harness.report("the machine was so slow that another leader was elected meanwhile; once more")
-                continue
-            await self._check_leader_is_stable(follower, leader, term)
-            harness.report(
-                f"follower {follower} was stopped for {self._seconds:g} s: {during - before} writes meanwhile, "
-                f"{self._register.acknowledged - during} after; node {leader} leads in term {term} as before"
-            )
-            break
-        else:
-            raise ClusterFailed(f"in {_TRIES} tries no leader stayed for {self._seconds:g} s: the machine is too busy")
+        leader = await harness.leader()
+        follower = next(node_id for node_id in harness.running if node_id != leader)
+        await restart_with_election_timeouts(harness, follower, LONG_TIMEOUTS)
+        term = (await harness.monitor.status(leader))["term"]
+
+        before = self._register.acknowledged
+        harness.pause(follower)
+        await harness.sleep(self._seconds)
+        during = self._register.acknowledged
+        harness.unpause(follower)
+
+        await self._check_leader_is_stable(follower, leader, term)
+        harness.report(
+            f"follower {follower} was stopped for {self._seconds:g} s: {during - before} writes meanwhile, "
+            f"{self._register.acknowledged - during} after; node {leader} leads in term {term} as before"
+        )
         harness.finished = True
 
     async def _check_leader_is_stable(self, follower: int, leader: int, term: int) -> None:
-        """Check that the term and the leader stay the same for longer than the longest election timeout."""
+        """Check that the term and the leader stay the same for longer than the follower's election timeout."""
         harness = self._harness
         end = time.monotonic() + 1.5 * LONG_TIMEOUTS["election_timeout_max_ms"] / 1000
         while time.monotonic() < end:
@@ -127,7 +144,7 @@ class StoppedLeader:
         """Run the scenario."""
         harness = self._harness
         await harness.start()
-        await self._disable_election_timeout(_NEVER_TIMES_OUT)
+        await restart_with_election_timeouts(harness, _NEVER_TIMES_OUT, _ENDLESS_TIMEOUTS)
         for round_ in range(1, self._rounds + 1):
             await self._round(round_)
         for node_id in harness.running:
@@ -157,20 +174,6 @@ class StoppedLeader:
             f"round {round_}: of node {leader}: {dict(self._outcomes)}; "
             f"sent while suspended: {dict(self._outcomes_while_paused)}"
         )
-
-    async def _disable_election_timeout(self, node_id: int) -> None:
-        """Make one node's election timeouts practically infinite."""
-        harness = self._harness
-        path = os.path.join(harness.cluster.nodes[node_id].directory, "node.toml")
-        with open(path, encoding="utf-8") as file:
-            text = file.read()
-        for name in ("election_timeout_min_ms", "election_timeout_max_ms"):
-            text = text.replace(f"{name} = {SHORT_TIMEOUTS[name]}\n", f"{name} = {1000 * SHORT_TIMEOUTS[name]}\n")
-        with open(path, "w", encoding="utf-8") as file:
-            file.write(text)
-        harness.kill([node_id])
-        harness.restart([node_id])
-        await harness.cluster.wait_ready([node_id], timeout=WAIT_TIMEOUT)
 
     async def _make_leader(self, node_id: int) -> int:
         """Make a node the leader."""
@@ -249,7 +252,7 @@ def main() -> int:
 
     deadline = 600 + (300 + options.seconds) * options.rounds
     if options.who == "follower":
-        return run_scenario("stopped-follower", follower, raft=LONG_TIMEOUTS, seed=options.seed, deadline=deadline)
+        return run_scenario("stopped-follower", follower, raft=STEADY_TIMEOUTS, seed=options.seed, deadline=deadline)
     return run_scenario("stopped-leader", leader, raft=SHORT_TIMEOUTS, seed=options.seed, deadline=deadline)
 
 

@@ -11,7 +11,7 @@ from zlayer_consensus.errors import ProposalTooLarge
 
 from . import interrupted_transfer, kill_all, large_log, large_state, memory, responses, torture
 from ._cases import FREQUENT_SNAPSHOTS, ScenarioTestCase
-from ._harness import LONG_TIMEOUTS, SHORT_TIMEOUTS, STORAGE
+from ._harness import SHORT_TIMEOUTS, STEADY_TIMEOUTS, STORAGE
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
 
@@ -26,7 +26,7 @@ class ScenarioTests(ScenarioTestCase):
 
     async def test_suspended_follower_does_not_disrupt_the_leader_when_it_resumes(self) -> None:
         """A follower whose election timer expired while it was suspended must not raise the term (H-10)."""
-        await StoppedFollower(self.harness(LONG_TIMEOUTS), seconds=4).run()
+        await StoppedFollower(self.harness(STEADY_TIMEOUTS), seconds=4).run()
 
     async def test_suspended_leader_serves_no_stale_reads_when_it_resumes(self) -> None:
         """A leader that resumes does not know yet that another node has become the leader and accepted writes."""
