@@ -79,6 +79,8 @@ class FullDisks:
         self._rounds = rounds
         self._acknowledged: dict[str, bytes] = {}
         """The keys and values whose writes were acknowledged."""
+        self._to_delete: list[str] = []
+        """The keys whose deletion has not been acknowledged yet."""
         self._count = 0
 
     async def run(self) -> None:
@@ -113,7 +115,7 @@ class FullDisks:
             return None
 
     async def _fill(self) -> None:
-        """Write until every writer has been refused for several seconds."""
+        """Write until a majority is full, and every writer has been refused for several seconds."""
         harness = self._harness
         started = time.monotonic()
         last_success = time.monotonic()
@@ -133,11 +135,15 @@ class FullDisks:
                 if time.monotonic() - started > 4 * WAIT_TIMEOUT:
                     raise ClusterFailed("the disks never filled up")
 
-        await run_concurrently(map(write, range(_WRITERS)))
-        status = [await harness.monitor.status(node_id) for node_id in harness.running]
-        full = [each["id"] for each in status if each["full"]]
-        if len(full) < 2 or not refused:
-            raise Violation(f"writes are refused ({refused} with 507), and only the disks of {full} are full")
+        while True:
+            await run_concurrently(map(write, range(_WRITERS)))
+            status = [await harness.monitor.status(node_id) for node_id in harness.running]
+            full = [each["id"] for each in status if each["full"]]
+            if len(full) >= 2 and refused:
+                break
+            if time.monotonic() - started > WAIT_TIMEOUT:
+                raise Violation(f"writes are refused ({refused} with 507), and only the disks of {full} are full")
+            last_success = time.monotonic()  # elections have interrupted the writes
         megabytes = sum(map(len, self._acknowledged.values())) / 1e6
         harness.report(
             f"{len(self._acknowledged)} values, {megabytes:.1f} MB, until nodes {full} were full; {refused} refusals"
@@ -177,16 +183,21 @@ class FullDisks:
         await run_concurrently(map(read, range(_WRITERS)))
 
     async def _delete_oldest(self, count: int) -> None:
-        """Delete the oldest keys, and free their space."""
+        """Delete the oldest keys, and those whose deletion has failed before, and free their space."""
 
         async def delete(key: str, node_id: int) -> None:
             response = await self._call(node_id, self._harness.keys.delete(key))
             if response is not None and response.code == 507:
                 raise Violation(f"a deletion was refused for lack of space: {response.body!r}")
-            del self._acknowledged[key]
+            if response is not None and response.code < 421:
+                self._to_delete.remove(key)
 
-        keys = list(self._acknowledged)[:count]
-        for at in range(0, count, _WRITERS):
+        for key in list(self._acknowledged)[:count]:
+            del self._acknowledged[key]
+            self._to_delete.append(key)
+
+        keys = list(self._to_delete)
+        for at in range(0, len(keys), _WRITERS):
             await run_concurrently(map(delete, keys[at : at + _WRITERS], cycle(self._harness.running)))
         await self._harness.keys.release_space(self._harness)
         await self._harness.sleep(0.5)
@@ -229,15 +240,22 @@ class FullDisks:
         harness = self._harness
         taken = [os.path.join(node.directory, "taken") for node in harness.cluster.nodes.values()]
 
+        codes: set[int] = set()
+
+        def has_enough() -> bool:
+            return len(self._acknowledged) >= _ENOUGH or 507 in codes
+
         async def write(writer: int) -> None:
-            for _ in range(32):
+            attempts = 0
+            while attempts < 32 or not has_enough():
+                attempts += 1
                 self._count += 1
-                await self._put_one(f"key{self._count}", harness.running[writer % len(harness.running)])
+                codes.add(await self._put_one(f"key{self._count}", harness.running[writer % len(harness.running)]))
 
         async def take() -> None:
             # Wait until there is enough to delete, or until a small disk is already full.
             stored = -1
-            while stored < len(self._acknowledged) < _ENOUGH:
+            while not has_enough() or stored < len(self._acknowledged) < _ENOUGH:
                 stored = len(self._acknowledged)
                 await harness.sleep(2.0)
             for _ in range(4):
