@@ -46,6 +46,7 @@ RAFT = {
     "snapshot_logs_since_last": 300,
     "max_in_snapshot_log_to_keep": 30,
     "_snapshot_chunk_bytes": 65536,
+    "method_timeout": WAIT_TIMEOUT,  # a method goes on using up its time while its process is suspended
 }
 # The WAN profile multiplies these by four.
 _WAN_TIMEOUTS = {"election_timeout_min_ms": 250, "election_timeout_max_ms": 500, "heartbeat_interval_ms": 50}
