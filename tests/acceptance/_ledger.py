@@ -26,6 +26,8 @@ else:  # this is the copy
 
 FORMER = "LEDGER_RUNS_FORMER"
 """This variable is in the environment of the processes that run the former version of the package."""
+_TIMEOUT = 60.0
+"""Seconds for each call: on a busy machine, an election may take several attempts while a member is down."""
 
 if FORMER in os.environ:
     _ledger_migration: Any = _ledger_machine
@@ -42,7 +44,9 @@ class Ledger:
 
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
         self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
-        self.client: Any = blocking.ApplicationClient(self._module.application, addresses, discover=discover)
+        self.client: Any = blocking.ApplicationClient(
+            self._module.application, addresses, discover=discover, timeout=_TIMEOUT
+        )
 
     def append(self, item: str, timeout: float | None) -> None:
         """Check that the values of the call, of its result and of its refusal arrive."""

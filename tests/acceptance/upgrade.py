@@ -16,6 +16,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
@@ -28,7 +29,7 @@ from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
 
 from . import _ledger
-from ._harness import Harness, run_scenario
+from ._harness import WAIT_TIMEOUT, Harness, run_scenario
 from ._monitor import Violation
 from ._token_upgrade import upgrade_token_clusters
 
@@ -162,26 +163,49 @@ class Upgrade:
             await self.harness.stop({node_id} & set(self.harness.running))
             self.cluster.choose(checkout, hold)
             self.harness.restart([node_id])
-            await self.zconsensus(checkout, "status", "--wait")
+            await self.wait_for_health(checkout)
             status = await self.harness.monitor.status(node_id)
             if (found := (status["version"], status["toolkit_level"])) != version_and_level(checkout):
                 raise ClusterFailed(f"node {node_id} should run {checkout}, but has the version and level {found}")
 
-    async def zconsensus(self, checkout: Path, *arguments: str) -> None:
-        """Run a command of a checkout, which has to succeed."""
+    async def zconsensus(self, checkout: Path, *arguments: str) -> tuple[int, str]:
+        """Run a command of a checkout, and return its exit code and its output."""
         path, endpoints = Path(self.cluster.directory, "command.txt"), ",".join(self.addresses)
         process = self.spawn(checkout, path, "zlayer_consensus.cli", *arguments, "--endpoints", endpoints)
         await self.harness.until(lambda: process.poll() is not None, " ".join(arguments))
-        if process.returncode:
-            raise ClusterFailed(f"{' '.join(arguments)} has exited with {process.returncode}: {path.read_text()}")
+        return process.returncode, path.read_text("utf-8")
+
+    async def wait_for_health(self, checkout: Path) -> None:
+        """Wait until ``status --wait`` succeeds. It also reports a member that stalls just when the wait has ended."""
+        end = time.monotonic() + WAIT_TIMEOUT
+        while True:
+            code, output = await self.zconsensus(checkout, "status", "--wait")
+            if code == ExitCode.OK:
+                return
+            if code != ExitCode.UNAVAILABLE or time.monotonic() > end:
+                raise ClusterFailed(f"status --wait has exited with {code}: {output}")
+            self.harness.report(f"{self.kind}: status --wait has exited with {code}: {output}")
+
+    async def serve_clients_by(self, leader: int) -> None:
+        """Wait until a member has led while both clients were served. A busy machine can take the lead from it."""
+        end, output = time.monotonic() + WAIT_TIMEOUT, ""
+        while time.monotonic() < end:
+            if await self.harness.leader() != leader:
+                code, output = await self.zconsensus(CURRENT, "transfer", str(leader))
+                if code != ExitCode.OK:
+                    continue
+            await self.wait_for_clients()
+            if await self.harness.leader() == leader:
+                return
+        raise Violation(f"node {leader} does not get the lead, or does not keep it: {output}")
 
     async def check_state(self, name: str, leader: int | None = None, has_risen: bool = False) -> None:
         """Check that both clients are served, by ``leader`` if one is given, and that members agree on their state."""
-        if leader not in (None, await self.harness.leader()):
-            await self.zconsensus(CURRENT, "transfer", str(leader))
-        await self.wait_for_clients()
-        if leader not in (None, leading := await self.harness.leader()):
-            raise Violation(f"{name}: node {leader} has not kept the lead")
+        if leader is None:
+            await self.wait_for_clients()
+        else:
+            await self.serve_clients_by(leader)
+        leading = await self.harness.leader()
         expected = (self.level, self.version) if has_risen else (self.former_level, 1)
         while has_risen and _levels_in(await self.harness.monitor.status(leading)) != expected:
             await self.harness.sleep(0.1)
@@ -212,14 +236,17 @@ class Upgrade:
             if Path(package).parents[1] != checkout:
                 raise ClusterFailed(f"the client of {path} has imported {package}")
             calls += lines
-        await self.harness.sleep(1)  # a killed client may have left a write under way
-        contents = []
-        for address in self.addresses:
-            ledger = self.ledger.Ledger(self.kind, [address], discover=False)
-            with ledger.client:
-                contents.append(Counter(ledger.items(limit=50_000)[1]))
+        contents = [self.items_at(address) for address in self.addresses]
+        # A killed client may have left a write under way, which takes effect between two of these reads.
+        while self.items_at(self.addresses[0]) != contents[0]:
+            contents = [self.items_at(address) for address in self.addresses]
         check_history(calls, contents)
         self.harness.report(f"{self.kind}, writes: {dict(Counter(outcome for _, outcome, *_ in calls))}")
+
+    def items_at(self, address: str) -> Counter[str]:
+        ledger = self.ledger.Ledger(self.kind, [address], discover=False)
+        with ledger.client:
+            return Counter(ledger.items(limit=50_000)[1])
 
     def check_logs(self) -> None:
         self.harness.check_logs(besides=[3])
