@@ -18,6 +18,7 @@ import tempfile
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -62,7 +63,7 @@ def systemd(image: Image) -> None:
         copy = copy.replace("ssh root@10.0.0.1", shlex.join(machine.command_inside("sh", "-c")))
         subprocess.run(["bash", "-c", f"{start}\n{copy}"], check=True)
     config = ("--config", "cluster/node-1/node.toml")
-    zconsensus(*shlex.split(steps[-2])[1:])
+    until(lambda: zconsensus(*shlex.split(steps[-2])[1:]))
     until(lambda: zconsensus("status", *config))
     zconsensus("propose", "Add", '{"item": "apple", "count": 3}', *config)
 
@@ -80,14 +81,19 @@ def systemd(image: Image) -> None:
 
     machine.run("install", "--directory", "--owner=zconsensus", "/backups")
     machine.run("sh", "-c", """printf '[backup]\\ndirectory = "/backups"\\n' >>/etc/zconsensus/node.toml""")
-    machine.run("systemctl", "reboot")
-    machine.wait()
+    shut_down(machine, "reboot")
     machine = Machine(image, "node-1", 1)
     until(has_apples)
     until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
-    machine.run("systemctl", "poweroff")
+    shut_down(machine, "poweroff")
+
+
+def shut_down(machine: Machine, command: str) -> None:
+    """Let systemd end a machine, and wait for that."""
+    with suppress(subprocess.CalledProcessError):  # the shutdown may kill systemctl before it has exited
+        machine.run("systemctl", command)
     machine.wait()
 
 
@@ -110,7 +116,7 @@ def compose(image: Image) -> None:
     until(lambda: machines[bootstrap[3]].run(*bootstrap[4:]))
     for name, service in services.items():
         until(lambda name=name, test=service["healthcheck"]["test"]: machines[name].run(*test[1:]))  # type: ignore[misc]
-    print(machines[status[3]].run(*status[4:]), flush=True)
+    print(until(lambda: machines[status[3]].run(*status[4:])), flush=True)
     for machine in machines.values():
         machine.terminate()
     for machine in machines.values():
@@ -244,7 +250,8 @@ def grow(site: Site) -> None:
     certificates = edit(manual("zconsensus certs members"), "-0 zconsensus-1 zconsensus-2;", "-3 zconsensus-4;")
     apply, wait, add = manual("member add").split("\n", 2)
     site.cluster.shell(f"{certificates}{apply}\n{wait}")
-    site.cluster.shell(add + edit(add, "zconsensus-3", "zconsensus-4"))
+    for pod in ("zconsensus-3", "zconsensus-4"):
+        until(partial(site.cluster.shell, edit(add, "zconsensus-3", pod)))  # an election can interrupt it
     site.check(voters=5)
 
 
@@ -252,11 +259,18 @@ def shrink(site: Site) -> None:
     """Remove two pods. A web server ends with the exit code of its node, although it is process 1."""
     for number in (4, 3):
         pod = f"zconsensus-{number}"
-        site.cluster.shell(edit(manual("member remove"), "zconsensus-3", pod))
+        until(partial(remove_member, site, pod))
         expect(site.cluster.pods[pod].wait(), 8)
         write_base(pods=number)
         site.cluster.shell(edit(manual("delete pvc data-"), "zconsensus-3", pod))
     site.check(voters=3)
+
+
+def remove_member(site: Site, pod: str) -> None:
+    """Remove the member of a pod, unless an attempt that an election has interrupted has done so."""
+    members = json.loads(fetch(site.cluster.pods["zconsensus-0"], "/v1/members", "operator"))["members"]
+    if any(each["name"] == pod for each in members):
+        site.cluster.shell(edit(manual("member remove"), "zconsensus-3", pod))
 
 
 def lose_all_volumes(site: Site) -> None:
