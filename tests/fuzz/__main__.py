@@ -13,6 +13,7 @@ import os
 import shutil
 import sys
 import tempfile
+import time
 import traceback
 from contextlib import redirect_stderr
 from functools import partial
@@ -23,8 +24,10 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from .targets import Target
 
-_INPUT_TIMEOUT = 30
-"""Seconds that one input may take. Even on a busy machine it takes a few ms."""
+_INPUT_SECONDS = 30
+"""The processor time that one input may take. It usually takes a few ms."""
+_INPUT_TIMEOUT = 600
+"""Seconds after which an input hangs. At a low priority, the search may get a hundredth of a processor."""
 _MEMORY_LIMIT = 1024
 """MiB that the process may use."""
 
@@ -59,8 +62,11 @@ def main(*packages: str) -> int:
 
 
 def _check(target: Target, found: Path, data: bytes) -> None:
+    started = time.process_time()
     try:
         target.check(data)
+        if time.process_time() - started > _INPUT_SECONDS:
+            raise TimeoutError(f"the input has taken more than {_INPUT_SECONDS} s of processor time")
     except BaseException:
         found.write_bytes(data)
         raise
