@@ -14,7 +14,7 @@ from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any, Self
 
-from tests.kits.system import TWISTD, ClusterFailed, free_ports, last_log_line
+from tests.kits.system import TWISTD, ClusterFailed, free_ports, last_log_line, wait_for
 
 _TIMEOUT = 120.0
 _IDLE_SECONDS = 2.0
@@ -182,8 +182,12 @@ class Nodes:
         return json.loads(self.request(node, "/v1/status"))
 
     def leader(self) -> int:
-        """Return the node that leads."""
-        return next(node for node in self._processes if self.status(node)["role"] == "leader")
+        """Wait until a node leads, and return it."""
+
+        def leading() -> list[int]:
+            return [node for node in self._processes if self.status(node)["role"] == "leader"]
+
+        return wait_for("a leader", leading)[0]
 
     def seconds(self) -> float:
         """Return the processor time of the running nodes since their start."""
