@@ -10,8 +10,10 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
+from tests.acceptance._harness import STEADY_TIMEOUTS
 from tests.contrib.kits.real_nodes.clusters import Store
 from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster
 
@@ -26,7 +28,8 @@ def missing() -> str:
 @contextmanager
 def store_with_tls(directory: Path, etcd: bool) -> Iterator[tuple[HttpCluster, Path]]:
     """Run three members that serve clients with TLS; yield them, and the file of their CA."""
-    with (Etcd if etcd else Store)(str(directory), client_tls=True) as store:
+    start = Etcd if etcd else partial(Store, raft=STEADY_TIMEOUTS)
+    with start(str(directory), client_tls=True) as store:
         store.wait_ready()
         yield store, directory / "server" / "server" / "authority.pem"
 

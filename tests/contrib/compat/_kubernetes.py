@@ -13,11 +13,12 @@ import ssl
 import threading
 import time
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
+from tests.acceptance._harness import STEADY_TIMEOUTS
 from tests.contrib.kits.real_nodes.clusters import Store
 from tests.kits.real_nodes.clusters import HOST, Etcd, HttpCluster
 from zlayer_consensus.tls import CertificateAuthority
@@ -59,8 +60,9 @@ def read_pages(api: ControlPlane, path: str, first: Object, limit: int) -> list[
 
 
 def check_health(api: ControlPlane) -> None:
-    expect("the store's health", api.text("GET", "/livez/etcd"), "ok")
-    expect("the store has a size", api.metric("apiserver_storage_size_bytes") > 0, True)
+    """The API server waits only briefly for these responses of the store."""
+    until("the store is healthy", lambda: api.status("GET", "/livez/etcd") == 200)
+    until("the store has a size", lambda: api.metric("apiserver_storage_size_bytes") > 0)
 
 
 def check_conflicts(api: ControlPlane) -> None:
@@ -119,12 +121,13 @@ def check_lists_from_the_cache(api: ControlPlane, has_progress: bool) -> None:
     metric, rounds = "apiserver_watch_cache_consistent_read_total", 10
     served = {"resource": "configmaps", "success": "true", "fallback": "false"}
     before = api.metric(metric, **served)
+    fallbacks = api.metric(metric, fallback="true")
     for count in range(1, rounds + 1):
         written = [api.create(kind, f"item-{count}") for kind in BOTH_KINDS]
         listed = api.call("GET", CONFIG_MAPS)
         expect("the length of the list", len(listed["items"]), count)
         expect("the list is as new as the last write", revision_of(listed) >= revision_of(written[-1]), True)
-    expect("lists for which the cache got no progress", api.metric(metric, fallback="true"), 0)
+    expect("lists for which the cache got no progress", api.metric(metric, fallback="true") - fallbacks, 0)
     expect("the cache has served the lists", api.metric(metric, **served) >= before + rounds, has_progress)
     for kind in BOTH_KINDS:
         api.call("DELETE", kind)
@@ -164,7 +167,7 @@ def check_compaction(api: ControlPlane) -> None:
     events = [(change, found.get("code")) for change, found in api.watch(SECRETS, revisions[0] - 1)]
     expect("a watch from a compacted revision", events, [("ERROR", 410)])
     expect("the present list", names_in(api.call("GET", SECRETS)), ["a", "b", "c"])
-    expect("the readiness", api.text("GET", "/readyz"), "ok")
+    until("the API server is ready", lambda: api.status("GET", "/readyz") == 200)
 
 
 # Checks with the controllers
@@ -307,10 +310,12 @@ def check_large_lists(api: ControlPlane, names: dict[str, list[str]]) -> None:
 # The store
 
 
-def start_store(directory: Path, etcd: bool) -> tuple[HttpCluster, list[str]]:
+def start_store(directory: Path, etcd: bool, raft: Mapping[str, int]) -> tuple[HttpCluster, list[str]]:
     """Start three members with TLS; return them, and the API server's options for them.
 
     Our nodes know Kubernetes by its certificate, and do not let it administer.
+
+    :param raft: the settings of our nodes.
     """
     [folder] = CertificateAuthority(str(directory / "clients")).issue({}, ["kubernetes"])
     store: HttpCluster
@@ -320,7 +325,7 @@ def start_store(directory: Path, etcd: bool) -> tuple[HttpCluster, list[str]]:
         client = {"CERTIFICATE": "kubernetes", "READ": '[""]', "WRITE": '[""]'}
         variables = {f"ZCONSENSUS_CLIENTS__KUBERNETES__{name}": value for name, value in client.items()}
         variables["ZCONSENSUS_TLS__CLIENT__AUTHORITY"] = f"{folder}/authority.pem"
-        store = Store(str(directory / "store"), encrypted=True, client_tls=True, variables=variables)
+        store = Store(str(directory / "store"), raft=raft, encrypted=True, client_tls=True, variables=variables)
     authority = directory / "store" / "server" / "server" / "authority.pem"
     store.tls = ssl.create_default_context(cafile=authority)
     store.tls.load_cert_chain(f"{folder}/certificate.pem", f"{folder}/key.pem")
@@ -360,7 +365,8 @@ def run(directory: Path, etcd: bool, *, rolling: bool = False, large: bool = Fal
     :param large: run them with many objects, and some large ones.
     :raises Failed: at the first check that fails.
     """
-    store, options = start_store(directory, etcd)
+    # Beside other parts, a stall must not cause an election, which would fail the requests of any check.
+    store, options = start_store(directory, etcd, {} if rolling or large else STEADY_TIMEOUTS)
     with store, ControlPlane(directory, options) as api:
         store.wait_ready()
         api.start_api_server()
