@@ -18,7 +18,8 @@ from tests.kits.real_nodes.forked_cluster import ForkedNode
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.system import TWISTD, child_environment, free_ports
 
-FAST = "[raft]\nelection_timeout_min_ms = 150\nelection_timeout_max_ms = 300\nheartbeat_interval_ms = 50\n"
+RAFT = "[raft]\nelection_timeout_min_ms = 5000\nelection_timeout_max_ms = 6000\n_barrier_interval_ms = 100\n"
+"""A sole voter waits for no election timeout. With a short one, each stall would make it unready, and log an error."""
 
 
 class Node:
@@ -47,7 +48,7 @@ peer = "tcp:{self.peer}:interface=127.0.0.1"
 client = "tcp:{self.client}:interface=127.0.0.1"
 [cluster]
 members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.1:{self.client}" }}{others}]
-{FAST}{extra}""",
+{RAFT}{extra}""",
             encoding="utf-8",
         )
 
