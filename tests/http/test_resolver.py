@@ -232,14 +232,15 @@ class ProcessTests(SynchronousTestCase):
         """The thread of the lookup cannot be interrupted, so the process must not wait for it."""
         program = (
             "import socket, threading\n"
-            "socket.getaddrinfo = lambda *_, **__: print('asked', flush=True) or threading.Event().wait(600)\n"
+            "asked = threading.Event()\n"
+            "socket.getaddrinfo = lambda *_, **__: asked.set() or threading.Event().wait(600)\n"
             "from twisted.internet import reactor\n"
             "from zlayer_consensus.network import Envelope, HttpNetwork\n"
             "from zlayer_consensus.raft import HeartbeatRequest, RunId\n"
             "network = HttpNetwork(reactor)\n"
             "envelope = Envelope(b'c' * 16, 1, b'1' * 16, 2, b'2' * 16, RunId(1, b'3' * 16))\n"
             "call = network.call('hangs.example:7001', envelope, HeartbeatRequest(5, 7, 9), 0.1)\n"
-            "call.addErrback(lambda failure: print(failure.value.reason))\n"
+            "call.addErrback(lambda failure: print(asked.wait(30), failure.value.reason))\n"
             "call.addCallback(lambda _: network.stop()).addCallback(lambda _: reactor.stop())\n"
             "reactor.run()\n"
         )
@@ -252,4 +253,4 @@ class ProcessTests(SynchronousTestCase):
             check=False,
         )
         self.assertEqual((done.returncode, done.stderr), (0, ""))
-        self.assertEqual(done.stdout.partition(";")[0], "asked\nno connection within 0.1 s")
+        self.assertEqual(done.stdout.partition(";")[0], "True no connection within 0.1 s")

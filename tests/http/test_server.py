@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from twisted.internet import tcp
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.error import ConnectionDone
+from twisted.internet.interfaces import IHalfCloseableProtocol
 from twisted.internet.protocol import ClientFactory, Protocol, connectionDone
 from twisted.internet.testing import MemoryReactor, StringTransport
 from twisted.logger import capturedLogs
@@ -21,6 +22,7 @@ from twisted.python.failure import Failure
 from twisted.trial.unittest import SynchronousTestCase, TestCase
 from twisted.web.server import Request
 from twisted.web.test.requesthelper import DummyRequest
+from zope.interface import implementer
 
 from tests.kits.web.site import ClosingTransport, Echo, SiteTestCase
 from zlayer_consensus._http import Head, HttpRefusal, HttpResponse, Route, SiteLimits, _server, limited_site
@@ -1243,8 +1245,9 @@ class DirectHalfCloseTests(HalfCloseTests):
     direct = True
 
 
+@implementer(IHalfCloseableProtocol)
 class SendAllProtocol(Protocol):
-    """Sends all its data at once, and collects the reply until the connection closes."""
+    """Sends all its data, and only then reads the reply, until the connection closes."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -1252,8 +1255,16 @@ class SendAllProtocol(Protocol):
         self.done: Deferred[bytes] = Deferred()
 
     def connectionMade(self) -> None:
-        assert self.transport is not None
-        self.transport.write(self.data)
+        transport = cast(Any, self.transport)
+        transport.pauseProducing()
+        transport.write(self.data)
+        transport.loseWriteConnection()
+
+    def writeConnectionLost(self) -> None:
+        cast(Any, self.transport).resumeProducing()
+
+    def readConnectionLost(self) -> None:
+        cast(Any, self.transport).loseConnection()
 
     def dataReceived(self, data: bytes) -> None:
         self.received += data
@@ -1271,7 +1282,7 @@ class SocketTests(TestCase):
         # Twisted's own declarations do not let a site listen.
         self.reactor: Any = cast(Any, reactor)
         self.echo = Echo()
-        limits = SiteLimits(body=1000, linger_timeout=0.05)
+        limits = SiteLimits(body=1000, linger_timeout=60)
         self.site = limited_site(self.echo, limits=limits, reactor=self.reactor)
         self.port = self.reactor.listenTCP(0, self.site, interface="127.0.0.1")
         self.addCleanup(self.port.stopListening)
