@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import gatherResults
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET
 
@@ -39,7 +41,7 @@ def query(numbers: list[int], _notes: Notes) -> list[int]:
 
 
 class Burst(Resource):
-    """POST makes the calls, and responds when the first has ended. GET responds with the results of all."""
+    """POST makes the calls, kills the process in its body when the first has ended, and responds with all results."""
 
     isLeaf = True
 
@@ -48,19 +50,19 @@ class Burst(Resource):
         self._node = node
 
     def render_POST(self, request: Any) -> int:
+        leader_pid = int(request.content.read())
         calls = [self._node.propose(Note(number), timeout=4 * WAIT_TIMEOUT) for number in range(CALLS)]
-        _ = calls[0].addBoth(lambda result: (request.finish(), result)[1])
-        self._results: Deferred[list[Any]] = gatherResults([each.addErrback(str) for each in calls])
-        return NOT_DONE_YET
 
-    def render_GET(self, request: Any) -> int:
-        is_over = self._results.called
+        def kill_leader(result: int) -> int:
+            os.kill(leader_pid, signal.SIGKILL)
+            return result
 
         def respond(results: list[Any]) -> None:
-            request.write(json.dumps({"was_over": is_over, "results": results}).encode())
+            request.write(json.dumps(results).encode())
             request.finish()
 
-        _ = self._results.addCallback(respond)
+        _ = calls[0].addCallback(kill_leader)
+        _ = gatherResults([each.addErrback(str) for each in calls]).addCallback(respond)
         return NOT_DONE_YET
 
 
@@ -76,9 +78,9 @@ class OrderTests(ProcessesTestCase):
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
         leader = await cluster.leader()
         follower, other = set(cluster.nodes) - {leader}
-        await cluster.request(follower, "POST", "/app", timeout=WAIT_TIMEOUT)
-        cluster.kill(leader)
-        _, _, body = await cluster.request(follower, "GET", "/app", timeout=4 * WAIT_TIMEOUT)
-        self.assertEqual(json.loads(body), {"was_over": False, "results": list(range(1, CALLS + 1))})
+        process = cluster.nodes[leader].process
+        _, _, body = await cluster.request(follower, "POST", "/app", body=b"%d" % process.pid, timeout=4 * WAIT_TIMEOUT)
+        self.assertEqual(json.loads(body), list(range(1, CALLS + 1)))
+        self.assertEqual(process.wait(WAIT_TIMEOUT), -signal.SIGKILL)
         _, _, body = await cluster.request(other, "POST", "/v1/calls/Notes", body=b"{}", headers=JSON)
         self.assertEqual(json.loads(body)["result"], list(range(CALLS)))

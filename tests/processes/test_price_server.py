@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import socket
+import time
 
 import pytest
 from twisted.internet.threads import deferToThread
@@ -26,6 +27,14 @@ def is_open(port):
 def listing(port):
     with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT) as connection, connection.makefile() as lines:
         return [json.loads(line) for line in lines]
+
+
+def complete_listing(port):
+    """Ask again after an error, as a client does: the server gives each page only two seconds."""
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while "error" in (lines := listing(port))[-1]:
+        assert time.monotonic() < deadline, lines[-1]
+    return lines
 
 
 def look_up(port, name):
@@ -64,7 +73,7 @@ class PriceServerTests(ProcessesTestCase):
         addresses = [cluster.nodes[2].client_address]
         with blocking.ApplicationClient(example("catalog").application, addresses, timeout=WAIT_TIMEOUT) as client:
             example("bulk_load").load(client, (f"{name},{cents}" for name, cents in products))
-        self.assertEqual(listing(port), [*products, {"complete": True}])
+        self.assertEqual(complete_listing(port), [*products, {"complete": True}])
 
         cluster.kill(2)
         cluster.kill(3)

@@ -72,7 +72,7 @@ def check_that_nothing_admits(cluster: TokenCluster, seen: list[Seen]) -> None:
             for path in {f"/raft/{name}" for name in (*request_limits(), "stream")} - {request.path}:
                 assert status_of(address, request._replace(path=path, body=b"")) == 401, path
 
-            target = f"{node_id}:{cluster.status(node_id).incarnation}"
+            target = f"{node_id}:{cluster.at(node_id).status().incarnation}"
             headers = {**request.headers, "x-zlayer-to": target}
             assert status_of(address, request._replace(headers=headers)) == 401, request
 

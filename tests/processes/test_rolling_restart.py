@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import signal
+import time
 from collections import Counter
 
 import pytest
@@ -90,6 +91,10 @@ class UpgradeTests(ProcessesTestCase):
         shutil.rmtree(f"{cluster.nodes[3].directory}/data")
         cluster.restart(3)
         await cluster.wait_ready([3], timeout=WAIT_TIMEOUT)
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while len((await cluster.status(3))["members"]) > 3:  # it is ready before its predecessor is removed
+            self.assertLess(time.monotonic(), deadline)
+            await cluster.sleep(0.05)
         for _ in range(2):
             status = await cluster.status(3)
             self.assertEqual((status["id"], status["name"]), (1003, "node-3"))

@@ -20,7 +20,7 @@ from tests.kits.applications.totals import GOOD, MAIN_STARTED, Add, HasReached, 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
 from zlayer_consensus.client import ApplicationClient
-from zlayer_consensus.errors import ExitCode, NotLeader
+from zlayer_consensus.errors import ConsensusError, ExitCode, NotLeader
 
 
 @pytest.mark.slow
@@ -87,6 +87,17 @@ class StandingAsideTests(ProcessesTestCase):
         await self.wait_for_problem(aside, "stands_aside")
         self.assertEqual((await self.command("status", "--wait")).returncode, ExitCode.BROKEN_INVARIANT)
 
+    async def assert_refuses_queries(self, node_id: int, stale: bool) -> None:
+        """No query gets a result. One whose timeout passes before the member has replied ends with another error."""
+
+        async def is_refused() -> bool:
+            error = await self.assertFailure(
+                self.client_at(node_id).query(Total(), stale=stale, timeout=1), ConsensusError
+            )
+            return isinstance(error, NotLeader) and "stands aside, because its state differs" in str(error)
+
+        await self.wait_until(is_refused)
+
     async def command(self, *arguments: str, at: int = 0) -> subprocess.CompletedProcess[str]:
         """Run ``zconsensus``, with the address of one member or of all."""
         nodes = [self.cluster.nodes[at]] if at else self.cluster.nodes.values()
@@ -126,8 +137,7 @@ class StandingAsideTests(ProcessesTestCase):
         self.assertEqual((await self.cluster.request(3, "GET", "/ready"))[0], 503)
         for stale in (False, True):
             self.assertEqual(await self.client_of(3).query(Total(), stale=stale), 1)
-            with self.assertRaisesRegex(NotLeader, "stands aside, because its state differs"):
-                await self.client_at(3).query(Total(), stale=stale, timeout=3)
+            await self.assert_refuses_queries(3, stale)
         self.assertFalse(await anext(self.client_of(3).watch(HasReached(2))))
         self.assertEqual(await self.total_in_backup(3), 1)
         for command in ("status", "doctor"):
@@ -147,8 +157,7 @@ class StandingAsideTests(ProcessesTestCase):
             await self.stop(3, how)
             await self.start(3, "BAD")
             for stale in (True, False):
-                with self.assertRaisesRegex(NotLeader, "stands aside, because its state differs"):
-                    await self.client_at(3).query(Total(), stale=stale, timeout=1)
+                await self.assert_refuses_queries(3, stale)
                 self.assertEqual(await self.client_of(3).query(Total()), total)
             self.assertEqual((await self.cluster.request(3, "GET", "/ready"))[0], 503)
             self.assertEqual(await self.client_of(3).propose(Add(1)), total + 1)
