@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from typing import Any
 
@@ -21,8 +22,8 @@ class PageTests(BrowserTestCase):
         self.start(keys.NAME, 3)
 
     def leader(self) -> int:
-        """Returns the leader's id, as the page says."""
-        return int(self.text("summary").split()[0].removeprefix("node-"))
+        """Returns the leader's id, once the page names one."""
+        return int(self.wait_until(lambda: re.match(r"node-(\d+) leads", self.text("summary")))[1])
 
     def judge(self, members: list[dict[str, Any]], *quorums: list[int]) -> list[Any]:
         """Returns health, verdict and remarks for a cluster in which a majority of each quorum is needed."""
@@ -189,7 +190,7 @@ class PageTests(BrowserTestCase):
         """One browser session covers the whole page, including the token prompt, the plots and the phone layout."""
         self.open(1)
         leader = self.leader()
-        self.assertEqual(self.text("members").count("follower"), 2)
+        self.wait_until(lambda: self.text("members").count("follower") == 2)
         self.assertEqual([each.text for each in self.browser.find_elements("css selector", "td.version")], ["1"] * 3)
         shown = " ".join(self.text("application-status").split())
         self.assertRegex(shown, "^Application at node-1 .*[Cc]ount.? 0.* [Rr]evision.? 0")
@@ -211,13 +212,12 @@ class PageTests(BrowserTestCase):
             time.sleep(1)
         self.open(leader)
         self.cluster.kill(leader)
-        self.wait_until(lambda: self.text("verdict") == "Degraded" and "leads" in self.text("summary"))
-        self.assertNotEqual(self.leader(), leader)
+        self.wait_until(lambda: self.leader() != leader and self.text("verdict") == "Degraded")
         self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))
         sent = [json.loads(line["message"])["message"]["params"] for line in self.browser.get_log("performance")]
         self.assertTrue(any("X-ZLayer-Cluster" in each.get("request", {}).get("headers", ()) for each in sent))
-        self.assertIn(f"node-{leader} does not respond", self.text("remarks"))
-        self.assertRegex(self.text("remedy"), "^What to do: .*zconsensus doctor")
+        self.wait_until(lambda: f"node-{leader} does not respond" in self.text("remarks"))
+        self.wait_until(lambda: re.match("What to do: .*zconsensus doctor", self.text("remedy")))
         # The dead member lacks the new leader's first entry. The node may have forgotten its last status by now.
         self.open(self.leader(), "Degraded")
         self.wait_until(lambda: self.text("lag").split()[-1] not in ("0", "–", "leader"))
@@ -233,6 +233,10 @@ class PageTests(BrowserTestCase):
 
 @pytest.mark.slow
 class TabTests(BrowserTestCase):
+    def verdicts_in_titles(self) -> list[str]:
+        targets = self.browser.execute_cdp_cmd("Target.getTargets", {})["targetInfos"]
+        return sorted(each["title"].split()[0] for each in targets if each["url"].endswith("/ui/"))
+
     def test_hidden_tabs_release_their_streams_and_follow_again_when_they_are_shown(self) -> None:
         self.start(keys.NAME, 1)
         self.browser.set_page_load_timeout(WAIT_TIMEOUT)
@@ -241,8 +245,6 @@ class TabTests(BrowserTestCase):
         for _ in range(6):  # as many as a browser has connections to a site
             self.browser.switch_to.new_window("tab")
             self.open(1)
-        targets = self.browser.execute_cdp_cmd("Target.getTargets", {})["targetInfos"]
-        titles = sorted(each["title"].split()[0] for each in targets if each["url"].endswith("/ui/"))
-        self.assertEqual(titles, ["Healthy", *["Paused"] * 6])
+        self.wait_until(lambda: self.verdicts_in_titles() == ["Healthy", *["Paused"] * 6])
         self.browser.switch_to.window(first)
         self.wait_until(lambda: self.text("verdict") == "Healthy" and "Live" in self.text("source"))

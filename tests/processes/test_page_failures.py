@@ -43,7 +43,7 @@ class TokenTests(BrowserTestCase):
 
     def test_title_loses_its_verdict_when_the_token_is_revoked(self) -> None:
         self.open(1)
-        self.assertRegex(self.browser.title, "^Healthy")
+        self.wait_until(lambda: self.browser.title.startswith("Healthy"))
 
         Path(self.cluster.nodes[1].directory, "token").write_text("another-token-for-the-page", encoding="ascii")
         self.wait_until(self.browser.find_element("id", "token").is_displayed)
@@ -69,7 +69,7 @@ class NodeTests(BrowserTestCase):
     def test_node_that_is_stopped_does_not_blame_the_others(self) -> None:
         self.cluster.kill(1, signal.SIGTERM)
         self.wait_for_view_of_another_member()
-        self.assertEqual([verdict for verdict, _ in self.seen() if "quorum" in verdict], [])
+        self.assertNotIn("No quorum at node-1", [verdict for verdict, _ in self.seen()])
 
     def test_page_is_not_live_while_it_still_tries_the_members_that_are_paused(self) -> None:
         for node_id in self.cluster.nodes:

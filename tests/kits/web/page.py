@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from selenium.webdriver.support.ui import WebDriverWait
 
@@ -29,8 +30,9 @@ class BrowserTestCase(ProcessesTestCase):
     def text(self, element: str) -> str:
         return str(self.browser.execute_script("return document.getElementById(arguments[0]).innerText", element))
 
-    def wait_until(self, condition: Callable[[], bool]) -> None:
-        WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(
+    def wait_until(self, condition: Callable[[], object]) -> Any:
+        """Returns the first true result of the condition."""
+        return WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(
             lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
         )
 
