@@ -19,7 +19,7 @@ from tests.kits.applications.counter import Add
 from tests.kits.applications.functions import function_application
 from tests.kits.network import pki
 from tests.kits.network.wan import MISSING, Link, Wan, WanCluster
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
+from tests.kits.real_nodes.processes import STEADY_LEADER, WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import free_ports
 from zlayer_consensus.errors import AddressInUse
 from zlayer_consensus.network import Envelope
@@ -49,7 +49,7 @@ class EmbeddedNodeTests(CertificateTestCase, TestCase):
                 folder / "data",
                 function_application([], append),
                 reactor=reactor,
-                config=zc.ConsensusConfig(election_timeout_min_ms=1000, election_timeout_max_ms=2000),
+                config=zc.ConsensusConfig(**STEADY_LEADER),
                 tls={"peer": dict(zip(("certificate", "key", "authority"), paths, strict=True))},
                 transport="quic",
             )
@@ -133,7 +133,8 @@ class ProcessTests(ProcessesTestCase):
         wan = Wan(link)
         self.addCleanup(wan.close)
         self.patch(self, "cluster_type", partial(WanCluster, wan=wan, transport="quic"))
-        cluster: Any = self.new_cluster({"election_timeout_min_ms": 500, "election_timeout_max_ms": 750})
+        # The profile makes these 5 to 5.5 s: the leader stays although it stalls while QUIC falls back to TCP.
+        cluster: Any = self.new_cluster({"election_timeout_min_ms": 1250, "election_timeout_max_ms": 1375})
         self.cluster = cluster
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
