@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
+from twisted.python.failure import Failure
 
 from tests.kits.cli import CliTestCase
 from tests.kits.web.fake_cluster import ONE, TUNNEL, FakeCluster
@@ -65,8 +66,25 @@ class RemoteTestCase(CliTestCase):
                 last=LogPosition(3, 9),
             )
 
+    def simulate_time(self) -> None:
+        """Run the commands on a manual clock, so that no timeout ends before the responses that are due."""
+
+        def run(action: Any) -> Any:
+            clock = Clock()
+            running = Deferred.fromCoroutine(action(clock))
+            while not running.called:
+                clock.advance(min(call.getTime() for call in clock.getDelayedCalls()) - clock.seconds())
+            results: list[Any] = []
+            _ = running.addBoth(results.append)
+            if isinstance(results[0], Failure):
+                results[0].raiseException()
+            return results[0]
+
+        self.patch(_remote, "run", run)
+
     def give_up_soon(self) -> None:
-        """Make the commands call the first node with a short timeout."""
+        """Make the commands call the first node with a short timeout, in simulated time."""
+        self.simulate_time()
 
         def connect(_remote: object, kind: Any, reactor: Any) -> Any:
             self.cluster.reactor = reactor
