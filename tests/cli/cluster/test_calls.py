@@ -18,6 +18,7 @@ import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.cli import CliTestCase
 from tests.kits.real_nodes.served_node import served
+from zlayer_consensus import blocking
 
 
 @dataclass(frozen=True)
@@ -49,8 +50,15 @@ PAYMENTS: Any = function_application(
 
 
 class CallTests(CliTestCase):
+    def start_node(self) -> str:
+        """Return the address of a node that leads. Its start may take longer than a command waits."""
+        address = self.enterContext(served(PAYMENTS))
+        with blocking.ApplicationClient(PAYMENTS, [address]) as client:
+            client.wait_for_leader(timeout=60)
+        return address
+
     def test_json_arguments_are_converted_to_the_applications_declared_types(self) -> None:
-        options = {"env": {"ZCONSENSUS_ENDPOINTS": self.enterContext(served(PAYMENTS))}}
+        options = {"env": {"ZCONSENSUS_ENDPOINTS": self.start_node()}}
         fields = {"amount": "9.90", "days": ["2030-01-02"], "receipt": "/w=="}
         found = self.run_program("propose", "Pay", "-", input=json.dumps(fields), exit_code=0, **options)
         self.assertEqual(found.stdout, "1\n")
@@ -66,7 +74,7 @@ class CallTests(CliTestCase):
         self.flushLoggedErrors(IndexError)
 
     def test_standard_input_is_utf_8_with_or_without_a_byte_order_mark(self) -> None:
-        options: Any = {"env": {"ZCONSENSUS_ENDPOINTS": self.enterContext(served(PAYMENTS))}}
+        options: Any = {"env": {"ZCONSENSUS_ENDPOINTS": self.start_node()}}
         text = '{\r\n  "amount": "1"\r\n}\r\n'
         for data, message in (
             (text.encode("utf-16"), "standard input is not UTF-8"),
@@ -80,7 +88,7 @@ class CallTests(CliTestCase):
     @pytest.mark.slow
     def test_watch_passes_each_result_into_a_pipe_at_once(self) -> None:
         environment = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
-        environment["ZCONSENSUS_ENDPOINTS"] = self.enterContext(served(PAYMENTS))
+        environment["ZCONSENSUS_ENDPOINTS"] = self.start_node()
         self.run_program("propose", "Pay", '{"amount": "1"}', env=environment)
         for arguments in (["query", "Payment", '{"position": 0}'], ["status"]):
             command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments, "--watch"]
