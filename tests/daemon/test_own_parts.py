@@ -56,6 +56,11 @@ def in_memory(directory: str, machine: zc.IStateMachine, reactor: object) -> Any
     return implementer(IStateMachineStore)(type("OwnStore", (), members))()
 
 
+def metrics_at(address: str) -> Any:
+    with urlopen(f"http://{address}/metrics") as response:
+        return response.read()
+
+
 @pytest.mark.slow
 def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_and_restarts(tmp_path: Path) -> None:
     three = members(3)
@@ -73,8 +78,7 @@ def test_cluster_on_own_stores_and_transport_serves_clients_status_and_metrics_a
             command = [sys.executable, "-m", "zlayer_consensus.cli", "status", "--wait", "--endpoints", addresses[0]]
             status = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout
             assert all(word in status for word in ("node-1", "node-2", "node-3", "leader")), status
-            with urlopen(f"http://{addresses[0]}/metrics") as metrics:
-                assert b"etcd_server_has_leader 1.0" in metrics.read()
+            wait_for(lambda: b"etcd_server_has_leader 1.0" in metrics_at(addresses[0]))
             assert nodes[2].read_state(list) == written
     assert {path.name for path in (tmp_path / "1").iterdir()} == OWN_FILES
 

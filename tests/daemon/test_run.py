@@ -44,9 +44,9 @@ class Program:
         shutil.copy(EXAMPLES / "toolkit" / "stock.py", directory)
         self.started: list[subprocess.Popen[str]] = []
 
-    def start(self, number: int) -> subprocess.Popen[str]:
-        """Start the program as documented, with its output in a file."""
-        with open(self.directory / f"log{number}", "a", encoding="utf-8") as log:
+    def start(self, number: int, log_number: int | None = None) -> subprocess.Popen[str]:
+        """Start the program as documented, with its output in a file, by default that of its number."""
+        with open(self.directory / f"log{log_number or number}", "a", encoding="utf-8") as log:
             process = subprocess.Popen(
                 [sys.executable, "program.py", str(number)],
                 cwd=self.directory,
@@ -102,11 +102,12 @@ class EmbeddingExampleTests(SynchronousTestCase):
     def test_example_replicates_a_command_reports_errors_and_stops_cleanly(self) -> None:
         program = self.program()
         first, second, third = (program.start(number) for number in (1, 2, 3))
+        self.assertEqual([program.request_until_ok(number) for number in (1, 2, 3)], ["0", "0", "0"])
         self.assertEqual(program.request_until_ok(1, "POST"), "1")
         self.assertEqual([program.request_until_ok(number) for number in (1, 2, 3)], ["1", "1", "1"])
 
-        self.assertEqual(program.start(1).wait(TIMEOUT), 3, program.log(1))
-        self.assertIn("Address already in use", program.log(1).splitlines()[-1])
+        self.assertEqual(program.start(1, log_number=4).wait(TIMEOUT), 3, program.log(4))
+        self.assertIn("Address already in use", program.log(4).splitlines()[-1])
 
         # The terminal is closed.
         for number, process in ((2, second), (3, third)):
@@ -129,7 +130,7 @@ class EmbeddingExampleTests(SynchronousTestCase):
         self.assertIn(status, (421, 503, 504), body)
         self.assertRegex(body, '"code":"(not_leader|no_leader|outcome_unknown)"')
         self.assertIsNone(first.poll())
-        logs = "".join(program.log(number) for number in (1, 2, 3))
+        logs = "".join(program.log(number) for number in (1, 2, 3, 4))
         self.assertNotIn("Traceback", logs)
         self.assertNotIn("HTTP/1", logs)  # no access log
 
