@@ -27,6 +27,8 @@ until zconsensus propose add '{{"body": "meanwhile"}}'; do sleep 0.1; done
 probation 1
 """
 """Wraps the tutorial's deploy of a bad release. Its probation is so long that it cannot pass on a slow machine."""
+CLIENT = "with blocking.ApplicationClient(Jobs{}) as client:"
+"""A line of the tutorial's worker, with a place for further arguments."""
 
 
 @pytest.mark.slow
@@ -43,6 +45,10 @@ class DocumentedCommandTests(PagesTestCase):
             r"(?:as\s``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
         ):
             block = dedent(indented).strip() + "\n"
+            if "kill -9" in block:  # dev ends all nodes if one ends before it has seen them ready
+                steps.append("until grep -q 'is ready' dev.log; do sleep 0.1; done\n")
+            if name == "worker.py":  # a call may have to outlast a reload
+                block = edited(block, f"-{CLIENT.format('')}\n+{CLIENT.format(', timeout=300')}\n")
             if path := "jobs.py" if diff else name:
                 files[path] = edited(files[path], block) if diff else block
                 steps.append(f"cat >{path} <<'END'\n{files[path]}END\n")
