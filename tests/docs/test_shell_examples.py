@@ -47,7 +47,7 @@ class DocumentedCommandTests(PagesTestCase):
     def test_backup_and_maintenance_commands_print_the_documented_output(self) -> None:
         status = """
             zconsensus snapshot
-            zconsensus transfer node-3
+            until zconsensus transfer node-3; do sleep 0.2; done
             ssh root@10.0.0.2 systemctl stop zconsensus
         """
         self.follow(
@@ -69,6 +69,10 @@ class DocumentedCommandTests(PagesTestCase):
         )
 
     def test_troubleshooting_commands_report_the_injected_faults(self) -> None:
+        down = """
+            ssh root@10.0.0.2 systemctl stop zconsensus
+            add --config cluster/node-1/node.toml >/dev/null  # waits for a leader
+        """
         port = """
             systemctl stop zconsensus; python -m http.server 8001 >/dev/null 2>&1 &
             until curl http://127.0.0.1:8001/ >page 2>&1; do sleep 0.1; done
@@ -79,8 +83,9 @@ class DocumentedCommandTests(PagesTestCase):
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
             until [[ $(zconsensus doctor) =~ 'member replace' ]]; do sleep 0.1; done
         """
+        # The page shows a record with a single command. A follower that lags writes several entries at once.
         stop = """
-            for n in 1 2 3 4; do add; done
+            until zconsensus log dump /var/lib/zconsensus | grep -A1 ' 1 entry ' | grep ' command '; do add; done
             systemctl stop zconsensus
         """
         damage = r"""
@@ -94,7 +99,7 @@ class DocumentedCommandTests(PagesTestCase):
             "log-tool",
             before=CLUSTER,
             meanwhile={
-                "zconsensus doctor --endpoints": "ssh root@10.0.0.2 systemctl stop zconsensus",
+                "zconsensus doctor --endpoints": down,
                 "zconsensus doctor --config": port,
                 "zconsensus member replace": lost,
                 "zconsensus certs": "ssh root@10.0.0.2 systemctl stop zconsensus",
@@ -107,7 +112,8 @@ class DocumentedCommandTests(PagesTestCase):
         """Of three nodes, one is lost, and one is damaged. Only the third has the last write in an intact log."""
         disaster = r"""
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
-            zconsensus transfer node-1; add; zconsensus snapshot
+            until zconsensus transfer node-1; do sleep 0.2; done
+            add; zconsensus snapshot
             ssh root@10.0.0.3 systemctl stop zconsensus
             for n in 1 2 3 4 5 6; do add; done
             zconsensus propose Add '{"item": "pear", "count": 1}'
@@ -134,10 +140,11 @@ class DocumentedCommandTests(PagesTestCase):
             for n in 1 2 3; do ssh root@10.0.0.$n systemctl start zconsensus; done
             zconsensus status --wait
             zconsensus propose Add '{"item": "pear", "count": 2}'
-            zconsensus query Count '{"item": "pear"}' --endpoints 10.0.0.1:8001
+            replay() { zconsensus log replay "$@" --application stock_v2:application; }
+            until [[ $(replay /var/lib/zconsensus --from 1) =~ "item='pear'" ]]; do sleep 0.1; done
             unset ZCONSENSUS_CONFIG
         """
-        index = "zconsensus log replay rescue/log.backup --application stock_v2:application | awk '/=-7/ {print $1}'"
+        index = "replay rescue/log.backup | awk '/=-7/ && !seen++ {print $1}'"
         meanwhile = {
             "zconsensus log replay rescue/log.backup --application stock_v2:application \\": f"wrong=$({index})",
             "zconsensus status --wait": "start_nodes cluster",

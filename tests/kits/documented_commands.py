@@ -60,8 +60,11 @@ def runnable(command: str, printed: str) -> str:
         command = re.sub(r"(?m)^twistd -n .*$", r"\g<0> >>log.txt 2>&1 &", command)
         command += f"zconsensus status --wait --config {nodes[-1]} >/dev/null\n"
     command = re.sub(r"(?m)^(for n in 1 2 3; do (python|NODE=\S+)|zconsensus dev) ", rf"{STOP}\g<0>", command)
-    # The cluster refuses to replace a member that was running a moment ago, so retry.
-    command = re.sub(r"(?m)^zconsensus member replace .*$", r"until \g<0>; do sleep 0.2; done", command)
+    # The cluster refuses to replace a member that was running a moment ago, and gives up a transfer whose target is
+    # not elected within an election timeout. So retry.
+    command = re.sub(r"(?m)^curl .*/v1/transfer$", r"""\g<0> | grep '^{"leader_id"'""", command)
+    retried = r"(?m)^(zconsensus (member replace|transfer) |curl .*/v1/transfer ).*$"
+    command = re.sub(retried, r"until \g<0>; do sleep 0.2; done", command)
     return re.sub(r"(?m)^curl -N .*$", r"\g<0> | sed '/^event: events/{n;q}'", command)  # the response is endless
 
 

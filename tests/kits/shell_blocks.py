@@ -60,6 +60,7 @@ def examples(page: str | Path) -> Iterator[tuple[str, str]]:
 
 def normalize(text: str) -> str:
     """Return a text without white space, and with ``#`` instead of numbers and ids."""
+    text = text.replace("vote none", "vote 0")  # any election gives a node a vote
     return re.sub(r"[0-9a-f]*\d[0-9a-f]*", "#", re.sub(r"\s|(?<=\d)[,.](?=\d)", "", text))
 
 
