@@ -116,6 +116,13 @@ class StandingAsideTests(ProcessesTestCase):
         done = await self.command(*arguments, at=at)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
+    async def replace(self, node_id: int) -> None:
+        """Replace a member, which the leader refuses until it has missed the member for an election timeout."""
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while "try again soon" in (done := await self.command("member", "replace", str(node_id), at=1)).stderr:
+            self.assertLess(time.monotonic(), deadline)
+        self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
+
     async def total_in_backup(self, node_id: int, *options: str) -> int:
         path = Path(self.cluster.directory, f"{node_id}{''.join(options)}.backup")
         await self.succeed("backup", str(path), *options, at=node_id)
@@ -245,7 +252,7 @@ class StandingAsideTests(ProcessesTestCase):
             data.rename(data.with_name("wrong"))
             await self.start(node_id, "GOOD")
             self.assertEqual((await self.cluster.status(1))["role"], "leader")
-            await self.succeed("member", "replace", str(node_id), at=1)
+            await self.replace(node_id)
             await self.client.propose(Add(1))
 
         self.configure(1, "digest_interval = 0", "digest_interval = 0.2")
