@@ -39,7 +39,7 @@ class ScenarioTests(ScenarioTestCase):
     @pytest.mark.extended
     async def test_interrupted_snapshot_transfers_complete(self) -> None:
         """A transfer resumes if the receiver was suspended, and starts over if either side was killed."""
-        harness = self.harness({**interrupted_transfer.RAFT, "_snapshot_chunk_bytes": 8 << 10})
+        harness = self.harness({**interrupted_transfer.RAFT, **STEADY_TIMEOUTS, "_snapshot_chunk_bytes": 8 << 10})
         await interrupted_transfer.InterruptedTransfer(harness, keys=5_000, stopped=2.0).run()
 
     async def test_requests_are_forwarded_limited_in_size_and_applied_once_despite_failures(self) -> None:
@@ -63,7 +63,8 @@ class ScenarioTests(ScenarioTestCase):
     @pytest.mark.extended
     async def test_large_plain_state_goes_through_a_deploy_a_kill_and_a_new_member_without_a_failed_call(self) -> None:
         """The members compare their states more often than by default, or ``status --wait`` would take long."""
-        await large_state.LargeState(self.harness({"digest_interval": 1}, {}, large_state.APPLICATION), 10_000).run()
+        harness = self.harness({**STEADY_TIMEOUTS, "digest_interval": 1}, {}, large_state.APPLICATION)
+        await large_state.LargeState(harness, 10_000).run()
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
     @pytest.mark.extended
