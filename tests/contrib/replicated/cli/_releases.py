@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from shutil import copytree
-from tempfile import TemporaryDirectory
 from types import MappingProxyType
 from typing import Any
 
@@ -17,6 +15,9 @@ from tests.kits.real_nodes.served_node import served
 from zlayer_consensus import blocking
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
+
+NO_SNAPSHOT_AT_STOP = zc.ConsensusConfig(snapshot_policy="never")
+"""With it, the last calls of a node that has stopped are only in its log."""
 
 
 class Taken(zc.DomainError):
@@ -186,18 +187,16 @@ def name_of(kind: type) -> str:
 
 def write_data(target: Path, *runs: tuple[type, Sequence[Any]]) -> Path:
     """Run a node with one class after the other, and propose calls. Those of the last run are only in its log."""
-    with TemporaryDirectory() as directory:
-        for run in runs:
-            kind, calls = run
-            with (
-                served(zc.Application(kind), Path(directory)) as address,
-                blocking.ApplicationClient(kind, [address], discover=False, timeout=60) as client,
-            ):
-                for call in calls:
-                    try:
-                        client.propose(call)
-                    except (zc.DomainError, zc.CallFailed):
-                        continue
-                if run is runs[-1]:  # before the node stops, and takes a snapshot
-                    copytree(directory, target, ignore=lambda _path, names: {"work"} & set(names))
+    target.mkdir()
+    for number, (kind, calls) in enumerate(runs, 1):
+        config = NO_SNAPSHOT_AT_STOP if number == len(runs) else zc.ConsensusConfig()
+        with (
+            served(zc.Application(kind), target, config=config) as address,
+            blocking.ApplicationClient(kind, [address], discover=False, timeout=60) as client,
+        ):
+            for call in calls:
+                try:
+                    client.propose(call)
+                except (zc.DomainError, zc.CallFailed):
+                    continue
     return target

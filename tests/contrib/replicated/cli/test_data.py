@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from shutil import copytree
 from typing import Any
 
 import pytest
@@ -26,7 +25,7 @@ from zlayer_consensus.client import JsonClient
 from zlayer_consensus.contrib import kv, replicated
 from zlayer_consensus.contrib.replicated.sqlite._writer import Writer
 
-from ._releases import Seats
+from ._releases import NO_SNAPSHOT_AT_STOP, Seats
 
 
 def run(*arguments: object, code: int = 0, address: str = "", stdin: bytes = b"") -> Result:
@@ -57,8 +56,8 @@ class Operator:
 
 
 @contextmanager
-def operating(kind: Any, directory: Path | None = None, peer: str = "") -> Iterator[Operator]:
-    with served(zc.Application(kind) if isinstance(kind, type) else kind, directory, peer) as address:
+def operating(kind: Any, directory: Path | None = None, peer: str = "", **options: Any) -> Iterator[Operator]:
+    with served(zc.Application(kind) if isinstance(kind, type) else kind, directory, peer, **options) as address:
         operator = Operator(address)
         operator("status", "--wait", "--timeout", 60, "--only-endpoints")
         yield operator
@@ -327,20 +326,17 @@ def test_failing_task_is_shown_everywhere_also_by_a_release_that_lacks_it(tmp_pa
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("options", [[], ["--drop-tasks"]])
+@pytest.mark.parametrize(("options", "count"), [([], 1), (["--drop-tasks"], 1100)])
 def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
-    options: list[str], tmp_path: Path
+    options: list[str], count: int, tmp_path: Path
 ) -> None:
-    old, copy, backup = tmp_path / "old", tmp_path / "copy", tmp_path / "backup"
+    old, backup = tmp_path / "old", tmp_path / "backup"
     old.mkdir()
-    with operating(Mailer, old) as operator:
+    with operating(Mailer, old, config=NO_SNAPSHOT_AT_STOP) as operator:
         operator("propose", "mail", '{"to": "before"}')
         operator("snapshot", "--only-endpoints")
-        operator("propose", "mail", '{"to": "after", "count": 1100}')
-        copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
-    # The failing tasks were written to the log while it was copied, so the end of the copy may be damaged.
-    saved = CliRunner().invoke(program, ["backup", str(backup), "--directory", str(copy)])
-    assert saved.exit_code in (0, 1), saved.output
+        operator("propose", "mail", json.dumps({"to": "after", "count": count}))
+    run("backup", backup, "--directory", old)
     peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))
     arguments = (
         "--out",
@@ -352,7 +348,7 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
         "--yes",
     )
     shown = run("restore", backup, *arguments, *options).stdout
-    assert ("1,101 of _send" in shown, "_send(to='before')" in shown) == (True, True)
+    assert (f"{count + 1:,} of _send" in shown, "_send(to='before')" in shown) == (True, True)
     ATTEMPTS.clear()
     with operating(Mailer, tmp_path / "node-1", peer) as operator:
         if not options:
@@ -367,13 +363,12 @@ def test_restore_lists_and_drops_the_tasks_of_the_snapshot_and_of_later_entries(
 def test_restore_names_an_entry_that_it_cannot_apply_and_continues_before_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, copy, backup = tmp_path / "old", tmp_path / "copy", tmp_path / "backup"
+    old, backup = tmp_path / "old", tmp_path / "backup"
     old.mkdir()
-    with operating(Bare, old) as operator:
+    with operating(Bare, old, config=NO_SNAPSHOT_AT_STOP) as operator:
         for body in ("1", "abs(2)", "3"):
             operator("replicated", "sql", "--write", f"INSERT INTO notes VALUES ({body})")
-        copytree(old, copy, ignore=lambda _path, names: {"work"} & set(names))
-    run("backup", backup, "--directory", copy)
+    run("backup", backup, "--directory", old)
     attempt = Writer.attempt
     monkeypatch.setattr(Writer, "attempt", lambda db, sql, *rest: attempt(db, sql.replace("abs", "unknown"), *rest))
     peer, client = (f"127.0.0.1:{port}" for port in free_ports(2))

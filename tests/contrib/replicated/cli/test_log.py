@@ -28,7 +28,7 @@ def run(*arguments: object, exit_code: int = 0) -> str:
 def commands(directory: Path, *options: str) -> list[Any]:
     lines = map(json.loads, run("dump", directory, "--type=command", "--json", *options).splitlines())
     entries = [each for each in lines if each["kind"] == "entry"]
-    # The verdict on a probation comes after some time, so a copy of its directory may or may not have that entry.
+    # The verdict on a probation comes after some time, so the log may or may not have that entry.
     return [each for each in entries if each.get("evaluated") != "verdict"]
 
 
