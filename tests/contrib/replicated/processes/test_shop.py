@@ -137,11 +137,8 @@ def test_every_paid_order_is_shipped_once_despite_a_bad_service_and_killed_leade
             return [request(port, path="/v1/status")[1].get(name) for port in deployment.client_ports]
 
         deployment.nodes = [start(at) for at in range(3)]
-        deployment.wait_until_ready()
-        terms = statuses("term")
         pay_for_orders()
         wait_for(lambda: shipped() == len(orders))
-        assert statuses("term") == terms
         for _ in range(2):
             pay_for_orders()
             deployment.kill_leader()

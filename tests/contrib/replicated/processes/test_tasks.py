@@ -1,4 +1,4 @@
-"""Tasks of a class, on real processes with the default settings."""
+"""Tasks of a class, on real processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from tests.contrib.kits.applications.receipts import Receipts
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT
+from tests.kits.real_nodes.processes import STEADY_LEADER, WAIT_TIMEOUT
 from tests.kits.system import wait_for
 from zlayer_consensus import blocking
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ForkedCluster]:
-    cluster = ForkedCluster(str(tmp_path), None, application=f"{Receipts.__module__}:Receipts")
+    cluster = ForkedCluster(str(tmp_path), None, raft=STEADY_LEADER, application=f"{Receipts.__module__}:Receipts")
     try:
         cluster.start(3)
         yield cluster
@@ -47,7 +47,10 @@ def test_task_of_a_killed_leader_runs_again_with_the_same_id_and_its_result_is_s
         printer.settimeout(WAIT_TIMEOUT)
         client.propose(Receipts.order(printer.getsockname()[1]))
         with next_attempt(printer) as (_, first_id):
-            cluster.kill(client.wait_for_leader())
+            leader_id = client.wait_for_leader()
+            status = client.at(cluster.nodes[leader_id].client_address).status()
+            assert status.tasks["_print"].running == 1  # the task does not block its node
+            cluster.kill(leader_id)
             with next_attempt(printer) as (connection, second_id):
                 connection.sendall(b"receipt")
         assert first_id == second_id != ""
