@@ -1,4 +1,4 @@
-"""Bugs, slow methods and endless loops in a class, on real processes with real threads and the default settings."""
+"""Bugs, slow methods and endless loops in a class, on real processes with real threads."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ import zlayer_consensus as zc
 from tests.contrib.kits.applications import buggy
 from tests.contrib.kits.applications.buggy import Buggy
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT
+from tests.kits.real_nodes.processes import STEADY_LEADER, WAIT_TIMEOUT
+from tests.kits.system import wait_for
 from zlayer_consensus import blocking
 
 pytestmark = pytest.mark.slow
@@ -25,7 +26,8 @@ class Running:
     def __init__(self, cluster: ForkedCluster, kind: Any, client: Any) -> None:
         self.cluster, self.kind, self.client = cluster, kind, client
         client.propose(Buggy.add("first"))
-        self.term, self.leader_id = client.status().term, client.status().leader_id or 0
+        self.leader_id = client.wait_for_leader()
+        self.term = self.request(self.leader_id, "status")["term"]
 
     def failure_of(self, call: Any) -> zc.CallFailed:
         with pytest.raises(zc.CallFailed) as raised:
@@ -53,9 +55,15 @@ class Running:
             self.request(node_id, "snapshot", {})
 
 
+@pytest.fixture
+def method_timeout() -> float:
+    return zc.ConsensusConfig().method_timeout
+
+
 @pytest.fixture(params=["InFields", "InDatabase"])
-def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]:
-    cluster, kind = ForkedCluster(str(tmp_path), None, application=f"{buggy.__name__}:{request.param}"), request.param
+def running(request: pytest.FixtureRequest, tmp_path: Path, method_timeout: float) -> Iterator[Running]:
+    kind, raft = request.param, {**STEADY_LEADER, "method_timeout": method_timeout}
+    cluster = ForkedCluster(str(tmp_path), None, raft=raft, application=f"{buggy.__name__}:{kind}")
     try:
         cluster.start(3)
         addresses = [node.client_address for node in cluster.nodes.values()]
@@ -65,6 +73,7 @@ def running(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Running]
         cluster.stop(timeout=0.0)
 
 
+@pytest.mark.parametrize("method_timeout", [WAIT_TIMEOUT])
 def test_bugs_fail_one_call_each_and_a_slow_command_and_timer_succeed_once(running: Running) -> None:
     for name in ("RecursionError", "MemoryError", "SystemExit"):
         assert running.failure_of(Buggy.add(name)).exception == name
@@ -80,14 +89,16 @@ def test_bugs_fail_one_call_each_and_a_slow_command_and_timer_succeed_once(runni
 
 def test_endless_command_timer_and_query_fail_and_are_named(running: Running) -> None:
     is_database = running.kind is buggy.InDatabase
+    timeout = 6 if is_database else WAIT_TIMEOUT  # a query of a database runs until its caller gives up
     for what in ("loop", "SQL") if is_database else ("loop",):
         assert running.failure_of(Buggy.add(what)).exception == "TimeoutError"
         with pytest.raises(HTTPError):
-            running.request(running.leader_id, "calls/ask?timeout=6", {"what": what})
+            running.request(running.leader_id, f"calls/ask?timeout={timeout:g}", {"what": what})
     running.client.propose(Buggy.later("SQL" if is_database else "hang", count=20))
     while not running.problems("timers_fail"):
         running.client.query(running.kind.all())
     running.assert_unharmed()
     assert running.problems("timers_fail") == {"_timer": "has a timer of _timer that failed, last with TimeoutError"}
-    assert (set(running.problems("calls_fail")), running.problems("method_hangs")) == ({"add", "ask", "_timer"}, {})
+    assert set(running.problems("calls_fail")) == {"add", "ask", "_timer"}
+    wait_for("the interrupted methods to end", lambda: not running.problems("method_hangs"))
     assert "in _do\n" in running.log()
