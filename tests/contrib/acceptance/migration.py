@@ -40,7 +40,7 @@ def _wait_for_migration(deployment: Deployment, node_id: int) -> dict[str, Any]:
 
 def migrate(directory: Path, kind: str, items: int) -> str:
     """Run the scenario, and return a summary."""
-    with Deployment(directory, kind) as deployment:
+    with Deployment(directory, kind, is_steady=False) as deployment:
         shop = runpy.run_path(f"{deployment.cluster.nodes[1].directory}/shop.py")["Shop"]
         with blocking.ApplicationClient(shop, deployment.addresses, timeout=_TIMEOUT) as client:
             for first in range(0, items, _FILLED_AT_ONCE):

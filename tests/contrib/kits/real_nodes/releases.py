@@ -19,7 +19,7 @@ from typing import Any
 
 from tests.kits.real_nodes.forked_cluster import ForkedNode
 from tests.kits.real_nodes.local_cluster import LocalCluster, LocalNode
-from tests.kits.real_nodes.processes import WAIT_TIMEOUT
+from tests.kits.real_nodes.processes import STEADY_LEADER, WAIT_TIMEOUT
 
 KINDS = ("fields", "sqlite")
 
@@ -168,12 +168,15 @@ class _Machines(LocalCluster):
 class Deployment:
     """Members with a short probation, each with its own copy of the application. Use it in a ``with`` statement.
 
+    :param is_steady: whether the election timeouts are longer than the default. After an unplanned election, a former
+        release may lead for a moment, and refuse the calls that it does not know.
     :ivar results: what each order of :meth:`load` has cost, or how it has failed.
     """
 
-    def __init__(self, directory: Path, kind: str, members: int = 3) -> None:
+    def __init__(self, directory: Path, kind: str, members: int = 3, *, is_steady: bool = True) -> None:
         self.kind = kind
-        self.cluster = _Machines(str(directory), None, raft={"probation": 1}, application="shop:application")
+        raft = {**(STEADY_LEADER if is_steady else {}), "probation": 1}
+        self.cluster = _Machines(str(directory), None, raft=raft, application="shop:application")
         self.cluster.prepare(members)
         self.addresses = [node.client_address for node in self.cluster.nodes.values()]
         self.results: list[object] = []

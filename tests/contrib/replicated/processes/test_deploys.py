@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.contrib.kits.real_nodes.releases import KINDS, Deployment
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from zlayer_consensus import blocking
 from zlayer_consensus.errors import ExitCode, NotLeader, UnknownCall
 
@@ -24,7 +25,7 @@ def price(deployment: Deployment) -> object:
 def assert_no_order_failed_or_was_lost(deployment: Deployment) -> None:
     assert [each for each in deployment.results if each not in (1, 2)] == []
     shop = runpy.run_path(f"{deployment.cluster.nodes[1].directory}/shop.py")["Shop"]
-    with blocking.ApplicationClient(shop, deployment.addresses) as client:
+    with blocking.ApplicationClient(shop, deployment.addresses, timeout=WAIT_TIMEOUT) as client:
         assert client.query(shop.count()) == len(deployment.results)
 
 
@@ -52,7 +53,7 @@ def test_member_that_does_not_know_a_call_sends_its_client_to_the_leader(tmp_pat
     with Deployment(tmp_path, kind) as deployment:
         deployment.deploy("method", 1)
         shop = runpy.run_path(f"{deployment.cluster.nodes[1].directory}/shop.py")["Shop"]
-        with blocking.ApplicationClient(shop, deployment.addresses[1:]) as client:
+        with blocking.ApplicationClient(shop, deployment.addresses[1:], timeout=WAIT_TIMEOUT) as client:
             client.propose(shop.wrap(1))
             code, body = deployment.request(2, "POST", "/v1/calls/wrap", {"number": 1})
             assert (code, deployment.addresses[0].encode() in body) == (NotLeader.http_status, True), body
