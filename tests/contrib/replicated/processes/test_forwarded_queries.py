@@ -10,7 +10,7 @@ from twisted.internet import reactor as _reactor
 from twisted.internet.defer import CancelledError, gatherResults
 
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from zlayer_consensus.client import ApplicationClient
+from zlayer_consensus.client import ApplicationClient, _members
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
@@ -75,6 +75,7 @@ class ForwardedQueryTests(ProcessesTestCase):
         return client
 
     async def test_large_results_are_computed_once_for_many_clients_and_for_one_batch(self) -> None:
+        self.patch(_members, "SILENCE_TIMEOUT", WAIT_TIMEOUT)  # or a client would repeat a query whose result is late
         await self.start()
         for clients in ([self.client() for _ in range(64)], [self.client()] * 64):
             self.runs.write_bytes(b"")
