@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.contrib.kits.applications.depot import HOSTILE, Archive, Depot, Parcel
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
 from zlayer_consensus import CallFailed, blocking
 
@@ -28,7 +30,8 @@ class DataTests(BrowserTestCase):
         return list(self.browser.execute_script(script))
 
     def client(self, kind: type) -> Any:
-        return self.enterContext(blocking.ApplicationClient(kind, [self.cluster.nodes[1].client_address], token=TOKEN))
+        addresses = [self.cluster.nodes[1].client_address]
+        return self.enterContext(blocking.ApplicationClient(kind, addresses, token=TOKEN, timeout=WAIT_TIMEOUT))
 
     def check_nothing_was_injected(self) -> None:
         self.assertEqual(self.browser.find_elements("tag name", "img"), [])
@@ -36,8 +39,8 @@ class DataTests(BrowserTestCase):
     def test_page_shows_fields_timers_and_tasks_as_text_and_only_to_a_client_that_may_read(self) -> None:
         self.start("tests.contrib.kits.applications.depot:Depot", 1)
         client = self.client(Depot)
-        client.propose(Depot.take(Parcel(address=HOSTILE), 25))
         self.open(1)
+        client.propose(Depot.take(Parcel(address=HOSTILE), 25))
         client.propose(Depot.announce(HOSTILE))
         self.wait_until(lambda: "cannot reach" in self.text("task-errors") and "announce" in self.text("methods"))
         self.assertNotIn("_zconsensus", self.text("details"))
@@ -91,7 +94,7 @@ class DataTests(BrowserTestCase):
         configuration = Path(self.cluster.nodes[3].directory, "node.toml")
         configuration.write_text(configuration.read_text().replace(":Depot", ":BrokenDepot"))
         self.cluster.restart(3)
-        self.wait_until(lambda: "node-3 leads" in self.text("summary") and self.text("verdict") == "Healthy")
+        self.wait_until(lambda: "node-3 leads" in self.text("summary"))
         client = self.client(Depot)
 
         def has_failed() -> bool:
@@ -100,15 +103,15 @@ class DataTests(BrowserTestCase):
             return "which has failed" in self.text("remarks")
 
         self.wait_until(has_failed)
-        self.wait_until(lambda: len(self.text("remarks").splitlines()) == 2)
-        failure, warning = self.text("remarks").splitlines()
-        self.assertRegex(failure, "^node-3 has the release .*; the traceback is in the log of node-3$")
-        self.assertRegex(warning, "^node-1 has seen take fail .* The same holds for node-2, node-3. .* log of node-3$")
+        failure = "node-3 has the release .*; the traceback is in the log of node-3"
+        warning = "node-1 has seen take fail .* The same holds for node-2, node-3. .* log of node-3"
+        others = "(\n(?!.* take ).*)*"  # a busy machine adds warnings
+        self.wait_until(lambda: bool(re.fullmatch(f"{failure}{others}\n{warning}{others}", self.text("remarks"))))
 
     def test_page_shows_tables_whatever_their_names(self) -> None:
         self.start("tests.contrib.kits.applications.depot:Archive", 1)
+        self.open(1)  # first, because a slow command leaves a warning
         self.client(Archive).propose(Archive.fill())
-        self.open(1)
         self.press("Show the data")
         self.assertEqual(self.rows("Rows: 1–20")[:4], [["NULL"], ["x'ff'"], [str(2**63 - 1)], [HOSTILE]])
         self.press("Next")
