@@ -118,6 +118,7 @@ class WatchCommandTests(RemoteTestCase):
         self.run_program("kv", "watch", "", exit_code=2)
 
     def test_watch_exits_with_14_if_the_cluster_is_unreachable(self) -> None:
+        self.simulate_time()
         self.cluster.down = {ONE}
         for arguments in ((), ("--start-revision", 2)):
             self.run_program("kv", "watch", "b", "--timeout", 0.1, *arguments, exit_code=14)
@@ -192,6 +193,7 @@ class LockCommandTests(RemoteTestCase):
         self.assertIn("put -- between", self.run_program("kv", "lock", "a", "curl", "--timeout", 5, exit_code=2).stderr)
 
     def test_lock_reports_an_unreachable_cluster_rather_than_a_busy_lock(self) -> None:
+        self.simulate_time()
         self.cluster.down = {ONE}
         self.patch(_remote, "_TIMEOUT", 0.1)
         for timeout in (0, 0.05):
