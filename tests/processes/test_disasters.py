@@ -84,13 +84,6 @@ class DisasterTestCase(ProcessesTestCase):
         self.assertEqual(exit_code, found.exit_code, found.output)
         return [json.loads(line) for line in found.stdout.splitlines()]
 
-    async def wait_logged(self, cluster: LocalCluster, node_id: int, text: str) -> None:
-        """Waits until a node has logged something."""
-        end = time.monotonic() + WAIT_TIMEOUT
-        while text not in Path(cluster.nodes[node_id].log_path).read_text(errors="replace"):
-            self.assertLess(time.monotonic(), end, f"node {node_id} has not logged {text!r}")
-            await cluster.sleep(0.05)
-
 
 class CopiedDirectoryTests(DisasterTestCase):
     """Two processes with the same identity (H-29)."""
@@ -207,7 +200,7 @@ class DamagedNodeTests(DisasterTestCase):
         self.assertIn(verdict["advice"], cluster.nodes[victim].last_log_line())
         data.rename(data.with_name("damaged"))
         cluster.restart(victim)
-        await self.wait_logged(cluster, victim, "its data directory is empty, but")
+        await cluster.wait_logged("its data directory is empty, but", victim)
         end, path = time.monotonic() + WAIT_TIMEOUT, f"/v1/members/{victim}/replace"
         while True:  # refused while the leader still remembers the old member as responding
             code, _, body = await cluster.request(await cluster.leader(), "POST", path, body=b"{}", headers=JSON)
@@ -295,8 +288,8 @@ class LostAcknowledgedWritesTests(DisasterTestCase):
         shutil.rmtree(data)
         data.with_name("copy").rename(data)
         cluster.restart(restored)
-        await self.wait_logged(
-            cluster, leader, f"node {restored} at {cluster.nodes[restored].peer_address} had entries up to"
+        await cluster.wait_logged(
+            f"node {restored} at {cluster.nodes[restored].peer_address} had entries up to", leader
         )
         replication = (await cluster.status(leader))["replication"]
         self.assertEqual([restored], [int(key) for key, each in replication.items() if each["alarmed"]])
@@ -354,8 +347,8 @@ class LostMajorityTests(DisasterTestCase):
         before = await cluster.status(survivor)
         cluster.restart(back)
         await cluster.wait_live([back], timeout=WAIT_TIMEOUT)
-        await self.wait_logged(cluster, back, "cluster")
-        await self.wait_logged(cluster, back, "refuses this node's messages")
+        await cluster.wait_logged("cluster", back)
+        await cluster.wait_logged("refuses this node's messages", back)
         await self.put(cluster, survivor, ["still"])
         after = await cluster.status(survivor)
         self.assertEqual((before["term"], before["members"]), (after["term"], after["members"]))

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 
 from tests.kits.applications.counter import Add
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
-from tests.kits.system import wait_for
 
 
 class FailoverTests(ProcessesTestCase):
@@ -22,6 +19,4 @@ class FailoverTests(ProcessesTestCase):
         leader = await cluster.leader(WAIT_TIMEOUT)
         cluster.kill(leader)
         await client.propose(Add())
-        logs = [Path(node.log_path) for node in cluster.nodes.values()]
-        report = f"has lost its leader, node {leader} ("
-        wait_for("a follower's report", lambda: any(report in log.read_text("utf-8") for log in logs))
+        await cluster.wait_logged(f"has lost its leader, node {leader} (")

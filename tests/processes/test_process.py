@@ -321,11 +321,9 @@ class ProcessTests(SynchronousTestCase):
             done = node.twistd("zconsensus", "--config", "node.toml")
         self.assertEqual(done.returncode, 1, done.stderr)
         self.assertIn("cannot listen on", done.stderr)
-        self.assertIn("Address already in use", (node.directory / "twistd.log").read_text(encoding="utf-8"))
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while (node.directory / "twistd.pid").exists():  # the daemon reports its failure first, and then removes it
-            self.assertLess(time.monotonic(), deadline)
-            time.sleep(0.02)
+        # The daemon reports its failure to the parent before it ends.
+        self.wait_until(lambda: "Address already in use" in (node.directory / "twistd.log").read_text(encoding="utf-8"))
+        self.wait_until(lambda: not (node.directory / "twistd.pid").exists())
 
     @pytest.mark.slow
     def test_daemonized_node_serves_logs_to_file_and_stops_gracefully(self) -> None:

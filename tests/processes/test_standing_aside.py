@@ -134,9 +134,6 @@ class StandingAsideTests(ProcessesTestCase):
         for node_id in self.cluster.nodes:
             self.assertEqual(await self.client_at(node_id).query(Total()), total)
 
-    def log_of(self, node_id: int) -> str:
-        return Path(self.cluster.nodes[node_id].log_path).read_text()
-
     async def test_member_with_a_bad_release_gives_its_state_to_nobody_and_a_revert_heals_it(self) -> None:
         await self.deploy_bad_release(3)
         await self.wait_for_alarm(aside=3)
@@ -225,8 +222,8 @@ class StandingAsideTests(ProcessesTestCase):
         await self.assert_all_have(1)
 
         # The main of node 1 has gone on waiting.
-        self.assertIn("node 1 agrees with a majority again", self.log_of(1))
-        self.assertEqual(self.log_of(1).count(MAIN_STARTED), 1)
+        log = await self.cluster.wait_logged("node 1 agrees with a majority again", 1)
+        self.assertEqual(log.count(MAIN_STARTED), 1)
 
     async def test_minority_that_was_right_restores_the_others_after_they_have_saved_the_wrong_state(self) -> None:
         await self.deploy_bad_release(3, 2)

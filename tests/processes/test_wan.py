@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import subprocess
 from functools import partial
-from pathlib import Path
 from typing import Any
 from unittest import skipIf
 
@@ -80,5 +79,5 @@ class WanTests(ProcessesTestCase):
     async def test_node_warns_once_and_still_accepts_writes_if_system_refuses_bbr(self) -> None:
         cluster = await self.start(Link(round_trip=0.002), "lock cubic")
         await cluster.client().propose(Add())
-        log = Path(cluster.nodes[1].log_path).read_text("utf-8")
+        log = await cluster.wait_logged("cannot use BBR", 1)
         self.assertEqual(log.count("cannot use BBR"), 1, log)

@@ -254,23 +254,17 @@ class NodeTests(ProcessesTestCase):
         status = await cluster.status(1)
         self.assertEqual((status["clients"]["limit"], status["clients"]["refused"]), (96, 0))
         self.assertIn(status["clients"]["connections"], range(90, 97))
-        with open(cluster.nodes[1].log_path, encoding="utf-8") as file:
-            log = file.read()
-        self.assertEqual(log.count("The limit of 96 connections of clients is reached"), 1)
+        report = "The limit of 96 connections of clients is reached"
+        log = await cluster.wait_logged(report)
+        self.assertEqual(log.count(report), 1)
         self.assertNotIn("Too many open files", log)
 
     @pytest.mark.slow
     async def test_node_waits_for_a_descriptor_instead_of_stopping(self) -> None:
         cluster, client = await self.node(150)
         idle_clients = self.idle_clients(cluster)
-
-        def log() -> str:
-            with open(cluster.nodes[1].log_path, encoding="utf-8") as file:
-                return file.read()
-
         writing = Deferred.fromCoroutine(self.write(client))
-        while "until it succeeds" not in log():
-            await cluster.sleep(0.05)
+        await cluster.wait_logged("until it succeeds")
         for each in idle_clients:
             each.close()
         await writing

@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any, TypeVar
 
 import attrs
@@ -304,6 +305,23 @@ class LocalCluster:
             if self._reactor.seconds() > deadline:
                 raise ClusterFailed(f"no node leads after {timeout:g} s")
             await self.sleep(0.1)
+
+    async def wait_logged(self, text: str, *node_ids: int) -> str:
+        """Wait until one of these nodes, by default of all, has logged a text; return the output of them all.
+
+        A thread writes a node's log, so a line can appear after the response of the request that has caused it.
+
+        :raises ClusterFailed: if that takes too long.
+        """
+        paths = [Path(self.nodes[node_id].log_path) for node_id in node_ids or self.nodes]
+        deadline = self._reactor.seconds() + _TIMEOUT
+        while True:
+            output = "".join(path.read_text("utf-8", "replace") for path in paths)
+            if text in output:
+                return output
+            if self._reactor.seconds() > deadline:
+                raise ClusterFailed(f"{text!r} was not logged within {_TIMEOUT:g} s: {output}")
+            await self.sleep(0.05)
 
     def sleep(self, seconds: float) -> Deferred[None]:
         """Return a Deferred that fires after some time."""

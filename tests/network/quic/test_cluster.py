@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 from functools import partial
-from pathlib import Path
 from typing import Any
 from unittest import skipIf
 
@@ -155,6 +154,5 @@ class ProcessTests(ProcessesTestCase):
 
         cluster.kill(leader)
         await cluster.leader(WAIT_TIMEOUT, leader)
-        logs = "".join(Path(node.log_path).read_text("utf-8") for node in cluster.nodes.values())
-        self.assertIn(f"has lost its leader, node {leader}", logs)
+        logs = await cluster.wait_logged(f"has lost its leader, node {leader}")
         self.assertNotIn("Traceback", logs)

@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 from twisted.web.client import Agent
 
 from tests.kits.real_nodes.tac import TacTestCase
+from tests.kits.system import wait_for
 
 reactor: Any = _reactor
 
@@ -58,4 +59,4 @@ class TacTests(TacTestCase):
         for status in (500, 200):
             while await add() != status:
                 await deferLater(reactor, 0.05)
-        self.assertIn("NameError", self.log(2))
+        wait_for("the mistake in the log", lambda: "NameError" in self.log(2))
