@@ -181,6 +181,7 @@ class Harness:
         """Wait until the nodes have applied the same index, and check that their digests match. Return both."""
         end = time.monotonic() + WAIT_TIMEOUT
         while True:
+            started = time.monotonic()
             found = {}
             for node_id in self.running if nodes is None else nodes:
                 try:
@@ -193,7 +194,8 @@ class Harness:
                 break
             if time.monotonic() > end:
                 raise ClusterFailed(f"the nodes did not reach the same index: {found}")
-            await self.sleep(0.1)
+            # A node hashes all its keys for a status, so leave it most of the time to catch up.
+            await self.sleep(max(0.1, 3 * (time.monotonic() - started)))
         if len(set(found.values())) != 1:
             raise ClusterFailed(f"the nodes' contents differ: {found}")
         return next(iter(found.values()))
