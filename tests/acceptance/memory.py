@@ -80,7 +80,7 @@ class MemorySoak:
         first: dict[int, float] = {}
         for number in range(1, self._rounds + 1):
             await self._round()
-            sizes = {node_id: self._megabytes(node_id) for node_id in (1, 2, 3)}
+            sizes = await self._settled_sizes()
             first = first or sizes
             harness.report(f"round {number}: " + ", ".join(f"{size:.0f} MB" for size in sizes.values()))
             for node_id, size in sizes.items():
@@ -89,6 +89,15 @@ class MemorySoak:
                         f"node {node_id} has grown from {first[node_id]:.0f} to {size:.0f} MB in {number} rounds"
                     )
         harness.check_logs(besides=self._members.removed)
+
+    async def _settled_sizes(self) -> dict[int, float]:
+        """Return the least memory of each node in 3 s. It frees a response a moment after it closes the connection."""
+        samples: dict[int, list[float]] = {1: [], 2: [], 3: []}
+        for _ in range(30):
+            await self._harness.sleep(0.1)
+            for node_id, sizes in samples.items():
+                sizes.append(self._megabytes(node_id))
+        return {node_id: min(sizes) for node_id, sizes in samples.items()}
 
     async def _start(self) -> None:
         cluster = self._harness.cluster
