@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
+from twisted.internet.task import LoopingCall
+
 from ..._http import STREAM_HEADERS
 from ...node import ConsensusNode
 
@@ -23,22 +25,24 @@ async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T
     if request.getHeader(_HEADER) != b"yes":
         return await waiting
 
-    timer: Any
+    last = node.serving.snapshot_progress
 
-    def report(before: str) -> None:
-        nonlocal timer
-        progress = node.serving.snapshot_progress
-        timer = node.clock.callLater(_INTERVAL, report, progress)
-        if progress in (before, ""):
+    def report() -> None:
+        nonlocal last
+        before = last
+        last = node.serving.snapshot_progress
+        if last in (before, ""):
             return
 
         if not request.startedWriting:
             for name, value in _RESPONSE_HEADERS.items():
                 request.setHeader(name, value)
-        request.write(f"node {node.node_id} {progress}\n".encode())
+        request.write(f"node {node.node_id} {last}\n".encode())
 
-    timer = node.clock.callLater(_INTERVAL, report, node.serving.snapshot_progress)
+    reporting = LoopingCall(report)
+    reporting.clock = node.clock
+    _ = reporting.start(_INTERVAL, now=False)
     try:
         return await waiting
     finally:
-        timer.cancel()
+        reporting.stop()

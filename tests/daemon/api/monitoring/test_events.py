@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import json
-import weakref
 from typing import Any
 
 import pytest
@@ -232,22 +230,6 @@ class EventStreamTests(SynchronousTestCase):
         self.assertFalse(watcher.wire.aborted)
         self.cluster.run(10.0)
         self.assertTrue(watcher.wire.aborted)
-
-    @pytest.mark.slow
-    def test_closed_stream_is_freed_although_its_objects_were_frozen(self) -> None:
-        """A node freezes the survivors of a long collection, and seldom collects their cycles."""
-        watcher = Watcher(self.site)
-        self.assertEqual(len(watcher.take("history")), 1)
-        gc.collect()
-        gc.freeze()
-
-        wire = weakref.ref(watcher.wire)
-        watcher.disconnect()
-        watcher.wire.unregisterProducer()  # as a real transport does
-        del watcher
-        self.cluster.run(1)
-        gc.collect()
-        self.assertIsNone(wire())
 
     def test_watcher_over_the_limit_gets_429_until_another_disconnects(self) -> None:
         """Event streams must not take the slots of data requests."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from klein import Klein
-from twisted.internet.defer import fail
-from twisted.web.resource import IResource
+from twisted.internet.defer import fail, maybeDeferred
+from twisted.python.failure import Failure
+from twisted.web.resource import IResource, Resource
+from twisted.web.server import NOT_DONE_YET
 from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ...._access.admission import RequestKind
@@ -38,6 +41,7 @@ class Router:
 
     def __init__(self, errors: ErrorResponses, not_found: Callable[[], ApiError]) -> None:
         self._not_found = not_found
+        self._errors = errors
         self._app = Klein()
         self._app.handle_errors(Exception)(lambda request, failure: errors.reply(request, failure.value))
         self._klein_paths = self._app.url_map.bind("localhost")
@@ -52,7 +56,8 @@ class Router:
         """Serve the routes that an object's methods declare."""
         for name, (methods, path, policy) in routes_of(type(api)):
             endpoint = f"{methods} {path}"
-            self._app.route(path, methods=methods, endpoint=endpoint)(getattr(api, name))
+            serve = _as_resource(getattr(api, name), self._errors)
+            self._app.route(path, methods=methods, endpoint=endpoint)(serve)
             self._in_klein[endpoint] = Endpoint(policy, resource=self._enter_klein)
 
     def add_direct(self, methods: str, path: str, policy: Policy, serve: Callable[[HttpRequest], object]) -> None:
@@ -111,6 +116,42 @@ class Router:
         # The host is not used from here on, and Werkzeug raises if it is invalid.
         request.requestHeaders.setRawHeaders(b"host", [b"localhost"])
         return self._app.resource()
+
+
+def _as_resource(method: Callable[..., Any], errors: ErrorResponses) -> Callable[..., Resource]:
+    """Return a function for Klein that returns at once, with a resource that runs the method.
+
+    Klein could wait for the method, but holds the request in a reference cycle meanwhile. The collector might freeze
+    that cycle, which would then keep the connection after its end.
+    """
+    return lambda _request, **arguments: _MethodResource(partial(method, **arguments), errors)
+
+
+class _MethodResource(Resource):
+    """Serves a request with a function that returns the rest of the body. It is cancelled if the client disconnects."""
+
+    isLeaf = True
+
+    def __init__(self, serve: Callable[[Any], Any], errors: ErrorResponses) -> None:
+        super().__init__()
+        self._serve = serve
+        self._errors = errors
+
+    def render(self, request: Any) -> int:
+        """Serve a request."""
+
+        def finish(result: bytes | Failure) -> None:
+            if request.channel is None:  # the client has disconnected
+                return
+            if isinstance(result, Failure):
+                result = self._errors.reply(request, result.value)
+            request.write(result)
+            request.finish()
+
+        waiting = maybeDeferred(self._serve, request)
+        request.notifyFinish().addErrback(lambda _: waiting.cancel())
+        _ = waiting.addBoth(finish)
+        return NOT_DONE_YET
 
 
 def _refusal(error: ApiError) -> Endpoint:

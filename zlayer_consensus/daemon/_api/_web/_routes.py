@@ -22,7 +22,7 @@ class Declaration(NamedTuple):
 
 
 def route(methods: str, path: str, policy: Policy) -> Callable[[_F], _F]:
-    """Serve a path with Klein. The method gets a twisted.web request, and may stream its response."""
+    """Serve a path. The method gets a twisted.web request, may write to it, and returns the rest of the body."""
 
     def decorate(method: _F) -> _F:
         vars(method)["route"] = Declaration(methods.split(), path, policy)
