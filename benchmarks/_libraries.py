@@ -1,4 +1,4 @@
-"""The same state machine in this toolkit and in PySyncObj: writes per second, and the pause after ``kill -9``."""
+"""The same state machine in this toolkit and in its peers: writes per second, and the pause after ``kill -9``."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
+from ._hashicorp import missing_hashicorp
 from ._measure import OURS, Row, measure_in_rounds
 from ._programs import Programs
 from ._propose import measure_outstanding, missing_pysyncobj
@@ -24,12 +25,14 @@ class Setup(NamedTuple):
     """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk.
 
     :param in_readme: whether the README shows it. That has each library as it comes, with one command for each write.
+    :param forwards: whether a follower passes a write on to the leader.
     """
 
     module: str
     settings: str
     syncs: bool
     in_readme: bool = True
+    forwards: bool = True
 
 
 SETUPS: Final = {
@@ -42,14 +45,14 @@ SETUPS: Final = {
     f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, in_readme=False),
     "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, in_readme=False),
     "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True, in_readme=False),
+    "hashicorp/raft (Go), with BoltDB": Setup("_hashicorp", "defaults", syncs=True, forwards=False),
 }
 
 
 def measure_libraries(directory: str, rounds: int, seconds: float) -> Iterator[Row]:
     """Yield a row with the medians for each setup."""
-    setups = dict(SETUPS)
-    if missing_pysyncobj():
-        setups = {name: setup for name, setup in setups.items() if name.startswith(OURS)}
+    missing = {"_pysyncobj": missing_pysyncobj(), "_hashicorp": missing_hashicorp()}
+    setups = {name: setup for name, setup in SETUPS.items() if not missing.get(setup.module)}
 
     measure = partial(_measure_round, os.path.join(directory, "cluster"), seconds)
     for row in measure_in_rounds(setups, rounds, measure):
@@ -68,20 +71,22 @@ def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, fl
             figures[f"per_second_{count}"] = found["per_second"]
             figures["failed"] += found.get("failed", 0)
 
-        figures["failover_s"] = _kill_leader(cluster)
+        figures["failover_s"] = _kill_leader(cluster, setup)
 
     shutil.rmtree(directory)
     return figures
 
 
-def _kill_leader(cluster: Programs) -> float:
+def _kill_leader(cluster: Programs, setup: Setup) -> float:
     """Return the seconds from the leader's death until a write at another node is acknowledged."""
-    # A write at each node makes sure that none is still working off the earlier load.
-    for node in range(cluster.nodes):
-        cluster.propose(node, 1, 0)
+    if setup.forwards:
+        # A write at each node makes sure that none is still working off the earlier load.
+        for node in range(cluster.nodes):
+            cluster.propose(node, 1, 0)
 
     leader = cluster.leader()
     killed = time.monotonic()
     cluster.kill(leader)
-    cluster.propose((leader + 1) % cluster.nodes, 1, 0)
+    survivor = (leader + 1) % cluster.nodes if setup.forwards else cluster.leader()
+    cluster.propose(survivor, 1, 0)
     return time.monotonic() - killed

@@ -14,6 +14,8 @@ from statistics import median
 from tests.kits.real_nodes.clusters import Etcd
 from zlayer_consensus._util.version import VERSION
 
+from ._hashicorp import hashicorp_version, missing_hashicorp
+
 __all__ = ["Steal", "describe", "sync_ms"]
 
 _SYNCS = 200
@@ -34,6 +36,8 @@ def describe(directory: str) -> dict[str, str]:
     for library in ("PySyncObj", "asyncpg"):
         with suppress(PackageNotFoundError):
             versions.append(f"{library} {version(library)}")
+    if not missing_hashicorp():
+        versions.append(f"hashicorp/raft {hashicorp_version()}")
     system = f"Linux {platform.release().partition('-')[0]}"
     return {
         "machine": f"{os.cpu_count()} cores ({_processor()}), {memory:.0f} GiB of memory, {system}",

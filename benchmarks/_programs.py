@@ -56,11 +56,16 @@ class Programs(MeasuredCluster):
 
     def leader(self) -> int:
         def roles_if_ready() -> list[str]:
-            roles = [self._call(node, []) for node in range(self.nodes)]
+            roles = [self._role(node) for node in range(self.nodes)]
             is_ready = roles.count("leader") == 1 and "starting" not in roles
             return roles if is_ready else []
 
         return wait_for(roles_if_ready).index("leader")
+
+    def _role(self, node: int) -> str:
+        if self._processes[node].returncode is not None:
+            return "killed"
+        return str(self._call(node, []))
 
     def propose(self, node: int, outstanding: int, seconds: float) -> Any:
         """Let a node's program propose for this time, but at least once for each caller; return the summary."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ._codec import measure_codec
+from ._hashicorp import missing_hashicorp
 from ._large_states import measure_large_states
 from ._libraries import LIBRARY_CALLERS, measure_libraries
 from ._log_store import measure_log_store
@@ -77,7 +78,7 @@ class Suite:
 
     def missing(self) -> list[str]:
         """Return for each peer why it is left out, or an empty string."""
-        return [missing_pysyncobj()]
+        return [missing_pysyncobj(), missing_hashicorp()]
 
     def measure(self, part: str, home: str, options: argparse.Namespace) -> Iterator[Row]:
         """Measure one part, at full size or quickly."""
