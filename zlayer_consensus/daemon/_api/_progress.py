@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from typing import Any, Final, TypeVar
 
-from twisted.internet.task import LoopingCall
-
 from ..._http import STREAM_HEADERS
 from ...node import ConsensusNode
 
@@ -25,24 +23,32 @@ async def with_progress(request: Any, node: ConsensusNode, waiting: Awaitable[_T
     if request.getHeader(_HEADER) != b"yes":
         return await waiting
 
-    last = node.serving.snapshot_progress
-
-    def report() -> None:
-        nonlocal last
-        before = last
-        last = node.serving.snapshot_progress
-        if last in (before, ""):
-            return
-
-        if not request.startedWriting:
-            for name, value in _RESPONSE_HEADERS.items():
-                request.setHeader(name, value)
-        request.write(f"node {node.node_id} {last}\n".encode())
-
-    reporting = LoopingCall(report)
-    reporting.clock = node.clock
-    _ = reporting.start(_INTERVAL, now=False)
+    reporter = _Reporter(request, node)
     try:
         return await waiting
     finally:
-        reporting.stop()
+        reporter.stop()
+
+
+class _Reporter:
+    """Writes a line each second if the snapshot has made progress. Once stopped, it is in no reference cycle."""
+
+    def __init__(self, request: Any, node: ConsensusNode) -> None:
+        self._request = request
+        self._node = node
+        self._timer = node.clock.callLater(_INTERVAL, self._report, node.serving.snapshot_progress)
+
+    def stop(self) -> None:
+        """Write no more lines."""
+        self._timer.cancel()
+
+    def _report(self, before: str) -> None:
+        progress = self._node.serving.snapshot_progress
+        self._timer = self._node.clock.callLater(_INTERVAL, self._report, progress)
+        if progress in (before, ""):
+            return
+
+        if not self._request.startedWriting:
+            for name, value in _RESPONSE_HEADERS.items():
+                self._request.setHeader(name, value)
+        self._request.write(f"node {self._node.node_id} {progress}\n".encode())
