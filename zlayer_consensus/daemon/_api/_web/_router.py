@@ -7,7 +7,8 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from klein import Klein
-from twisted.internet.defer import fail, maybeDeferred
+from twisted.internet.defer import CancelledError, fail, maybeDeferred
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.web.resource import IResource, Resource
 from twisted.web.server import NOT_DONE_YET
@@ -15,8 +16,11 @@ from werkzeug.exceptions import MethodNotAllowed, NotFound
 
 from ...._access.admission import RequestKind
 from ...._http import MAX_JSON_BYTES, ApiError, Head, HttpRequest, Policy
+from ....errors import ConsensusError
 from ._errors import ErrorResponses
 from ._routes import routes_of
+
+_log = Logger()
 
 _UNKNOWN: Final = Policy(None, RequestKind.PUBLIC, "other", MAX_JSON_BYTES)
 _OTHERS: Final = "*"
@@ -142,6 +146,9 @@ class _MethodResource(Resource):
 
         def finish(result: bytes | Failure) -> None:
             if request.channel is None:  # the client has disconnected
+                if isinstance(result, Failure) and not result.check(CancelledError, ApiError, ConsensusError):
+                    target = (request.method + b" " + request.path).decode("latin-1")
+                    _log.failure("{target!r} failed after its client had left", result, target=target)
                 return
             if isinstance(result, Failure):
                 result = self._errors.reply(request, result.value)
