@@ -28,13 +28,13 @@ def hashicorp_version() -> str:
     return subprocess.check_output(query, text=True)
 
 
-def main(_setup: str, directory: str, *addresses: str) -> None:
+def main(setup: str, directory: str, *addresses: str) -> None:
     """Build the program, and run it."""
     source = Path(__file__).with_name("hashicorp.go")
     program = f"{directory}.program"
     environment = os.environ | {"GOPATH": str(_LIBRARIES), "GO111MODULE": "off"}
     subprocess.run(["go", "build", "-o", program, source], env=environment, check=True)
-    os.execv(program, [program, directory, *addresses])
+    os.execv(program, [program, setup, directory, *addresses])
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 // A node of hashicorp/raft that counts commands. The class Programs, in _programs.py, describes its input and output.
 //
-// It has the default settings, and keeps its log in BoltDB, which syncs each transaction.
+// It keeps its log in BoltDB, which syncs each transaction.
 package main
 
 import (
@@ -57,7 +57,8 @@ func check(err error) {
 	}
 }
 
-func start(directory string, address string, members []string) *raft.Raft {
+// start runs a node. The setup is "defaults", or "large-batches" for the most entries that a batch may have.
+func start(setup string, directory string, address string, members []string) *raft.Raft {
 	check(os.Mkdir(directory, 0o700))
 	store, err := raftboltdb.NewBoltStore(filepath.Join(directory, "log"))
 	check(err)
@@ -72,6 +73,9 @@ func start(directory string, address string, members []string) *raft.Raft {
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(address)
 	config.LogOutput = io.Discard
+	if setup == "large-batches" {
+		config.MaxAppendEntries = 1024
+	}
 	node, err := raft.NewRaft(config, &total{}, cache, store, snapshots, transport)
 	check(err)
 
@@ -121,11 +125,12 @@ func role(node *raft.Raft) string {
 }
 
 func main() {
-	directory := os.Args[1]
-	address := os.Args[2]
-	members := os.Args[2:]
+	setup := os.Args[1]
+	directory := os.Args[2]
+	address := os.Args[3]
+	members := os.Args[3:]
 	sort.Strings(members)
-	node := start(directory, address, members)
+	node := start(setup, directory, address, members)
 
 	requests := json.NewDecoder(os.Stdin)
 	responses := json.NewEncoder(os.Stdout)
