@@ -1,4 +1,4 @@
-"""Forwarded calls that are not repeated, if the leader's process is suspended or the connection is dropped."""
+"""What the other members do if the leader's process is suspended, or a connection to it is dropped."""
 
 from __future__ import annotations
 
@@ -73,6 +73,19 @@ class SuspendedLeaderTests(ProcessesTestCase):
         for code, _, body in await gatherResults(map(Deferred.fromCoroutine, requests), consumeErrors=True):
             self.assertEqual(code, 504, body)
             self.assertIn(b"the leader has changed", body)
+
+    async def test_members_with_tls_do_not_take_its_silence_for_the_end_of_its_process(self) -> None:
+        cluster = self.new_cluster()
+        cluster.start(3)
+        await cluster.wait_ready(timeout=WAIT_TIMEOUT)
+        leader = await cluster.leader(WAIT_TIMEOUT)
+
+        cluster.kill(leader, signal.SIGSTOP)
+        await cluster.leader(WAIT_TIMEOUT, besides=leader)
+
+        for node in cluster.nodes.values():
+            log = Path(node.log_path).read_text("utf-8")
+            self.assertNotIn(f"has lost its leader, node {leader} (Connection", log)
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from typing import Any, Final
 import attrs
 from OpenSSL import SSL
 from twisted.internet.defer import Deferred, fail, succeed
-from twisted.internet.error import ConnectionLost
+from twisted.internet.error import ConnectionAborted, ConnectionLost
 from twisted.internet.interfaces import (
     IDelayedCall,
     IOpenSSLClientConnectionCreator,
@@ -49,6 +49,13 @@ class HandshakeFailed(SSL.Error):
 
     def __str__(self) -> str:
         return self.reason
+
+
+class HandshakeAborted(ConnectionAborted):
+    """This side has closed the connection before the handshake was complete. The other side may only be slow."""
+
+    def __str__(self) -> str:
+        return "it has not completed the TLS handshake"
 
 
 def tls_reason(error: SSL.Error) -> str:
@@ -167,7 +174,9 @@ class TlsConnection(SSL.Connection):
     def bio_shutdown(self) -> None:
         """Record the end of the input."""
         self._needs_input = False
-        self._end(ConnectionLost())
+        # Twisted's TLS reports every end as ConnectionLost, which a member takes for the end of its peer's process.
+        is_closed_here = self._protocol is not None and self._protocol.disconnecting
+        self._end(HandshakeAborted() if is_closed_here else ConnectionLost())
         super().bio_shutdown()
 
     def _end(self, problem: Exception | None = None) -> None:

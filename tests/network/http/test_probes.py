@@ -18,7 +18,7 @@ from zlayer_consensus.network import Envelope, IRaftService, RpcReply, RpcReques
 from zlayer_consensus.network._endpoints import ENDPOINT_OF
 from zlayer_consensus.raft import NO_RUN_ID
 from zlayer_consensus.testing._contracts._network import REPLIES, REQUESTS
-from zlayer_consensus.tls import CertificateAuthority, PeerTls
+from zlayer_consensus.tls import CertificateAuthority, PeerTls, _connection
 
 reactor: Any = _reactor
 ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, NO_RUN_ID.next(b"n" * 8))
@@ -96,6 +96,16 @@ class ProbeTests(TestCase):
         self.assertFalse(await self.refused(None))
         self.assertFalse(await self.refused(b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n"))
         self.assertFalse(await self.refused(b"\x15\x03\x03\x00\x02\x02\x28", tls=True))  # handshake_failure
+
+    async def test_probe_whose_handshake_this_side_gives_up_is_not_reported_as_refused(self) -> None:
+        self.patch(_connection, "_HANDSHAKE_SECONDS", 0.05)
+        address = self.listen(Factory.forProtocol(lambda: Canned(None)))
+
+        call: Deferred[Any] = self.network(tls=True).call(address, ENVELOPE, REQUESTS["probe"], 30)
+
+        error = await self.assertFailure(call, PeerUnreachable)
+        self.assertFalse(error.refused)
+        self.assertIn("has not completed the TLS handshake", error.reason)
 
     async def test_disconnect_is_reported_only_when_last_connection_closes(self) -> None:
         service, network = Service(), self.network()
