@@ -41,7 +41,9 @@ class _WanNodes(Store):
         self.nodes, self.wan, self.transport = 3, wan, transport
         # Only the snapshot that is asked for, and no entries that could replace it.
         raft = {"snapshot_logs_since_last": 1 << 30, "max_in_snapshot_log_to_keep": 0}
-        self.processes = WanCluster(directory, None, wan=wan, transport=transport, raft=raft)
+        self.processes = WanCluster(
+            directory, None, application=self.application, wan=wan, transport=transport, raft=raft
+        )
         self.processes.start(self.nodes)
 
     def followers(self) -> list[int]:
