@@ -109,6 +109,16 @@ class EveryRouteTests(AccessTestCase):
         for method, path in (("GET", "/v1/keys"), ("PUT", "/v1/keys/key"), ("POST", "/v3/other")):
             self.assertEqual((code(method, path, "unknown"), code(method, path, "writer")), (401, 404), path)
 
+    def test_unknown_token_is_not_reported_as_a_missing_one(self) -> None:
+        self.add("monitor")
+
+        missing = json.loads(self.request("GET", "/v1/status").body)
+        unknown = json.loads(self.request("GET", "/v1/status", "unknown").body)
+
+        self.assertEqual((missing["code"], unknown["code"]), ("unauthorized", "unauthorized"))
+        self.assertIn("this request needs", missing["message"])
+        self.assertIn("no token that this node knows", unknown["message"])
+
     def test_no_route_of_the_daemon_can_be_replaced_by_an_application(self) -> None:
         own = {path for _, path in self.routes() if not path.startswith("/v1/keys")}
         self.assertEqual({path for path in (*own, "/v1/calls", "/ui") if not RESERVED.match(path)}, set())
@@ -192,7 +202,7 @@ class BodyTests(AccessTestCase):
             self.clock.advance(10)
             self.status("PUT", "/v1/keys/secret", "reader")
         first, second = map(eventAsText, logs)
-        self.assertIn("with 401: this request needs a known client's token", first)
+        self.assertIn("with 401: the header Authorization", first)
         self.assertIn("with 403: the client reader may not write these keys (4 more", second)
         self.assertNotIn("secret", first + second)
         self.assertNotIn(self.token("reader"), second)
