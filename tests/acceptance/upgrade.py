@@ -1,9 +1,6 @@
 """Upgrades a state machine from the former minor version, and rolls it back, under load from both versions.
 
 ``python -m tests.acceptance.upgrade FORMER_CHECKOUT``
-
-The kind ``migration`` begins with two upgrades of a cluster whose members have a token, if the former
-version is 0.10.
 """
 
 from __future__ import annotations
@@ -31,7 +28,6 @@ from zlayer_consensus.errors import ExitCode
 from . import _ledger
 from ._harness import WAIT_TIMEOUT, Harness, run_scenario
 from ._monitor import Violation
-from ._token_upgrade import upgrade_token_clusters
 
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
@@ -284,8 +280,6 @@ def main(module: str, procedure: type[Upgrade]) -> int:
             return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in kinds)))))
 
     former = options.former.resolve()
-    if options.kind == "migration" and version_and_level(former)[0].startswith("0.10."):
-        upgrade_token_clusters(former)
     return run_scenario(
         f"upgrade-{options.kind}",
         lambda harness: procedure(harness, options.kind, former).run(),

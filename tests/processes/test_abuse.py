@@ -110,7 +110,7 @@ class AbuseTests(abuse.AbuseCases):
         self.assert_refused(400, self.message(HeartbeatRequest(MAX_TERM, 0, 1)))
         [response] = self.send("peer", self.message(VoteRequest(self.term + 1, NO_LOG, 1, transfer=True)))
         self.assertFalse(decode_reply("vote", response.body).message.granted)
-        command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000, False)
+        command = ForwardedProposal(b"no command", int(EntryKind.COMMAND), 0, 0, 5000, False, None)
         [response] = self.send("peer", self.message(ProposeRequest(self.term, 1, 1, (command,))))
         self.assertEqual(decode_reply("propose", response.body).message.outcomes[0].error, "not_leader")
 

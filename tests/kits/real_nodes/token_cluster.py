@@ -44,13 +44,13 @@ class TokenCluster:
         initial = list(self._client_addresses.values())[:size]
         self.client = cleanup.enter_context(ApplicationClient(token_member.application, initial, timeout=TIMEOUT))
 
-    def start(self, *node_ids: int, checkout: Path = ROOT, join: Sequence[str] = ()) -> None:
+    def start(self, *node_ids: int, join: Sequence[str] = ()) -> None:
         for node_id in node_ids:
             listed = [node_id] if join else range(1, self._size + 1)
             members = [(each, self.peer_addresses[each], self._client_addresses[each]) for each in listed]
             settings = json.dumps([node_id, members, join])
             command = [sys.executable, "-c", "import token_member; token_member.main()", settings]
-            environment = {**os.environ, "PYTHONPATH": str(checkout)}
+            environment = {**os.environ, "PYTHONPATH": str(ROOT)}
             with open(self.directory / f"{node_id}.log", "wb") as log:
                 process = subprocess.Popen(command, cwd=self.directory, env=environment, stdout=log, stderr=log)
             self._cleanup.enter_context(process)
@@ -59,7 +59,6 @@ class TokenCluster:
 
         for node_id in node_ids:
             wait_for(f"node {node_id} to respond", lambda node_id=node_id: self.status(node_id))
-            assert self.log(node_id).startswith(str(checkout / "zlayer_consensus")), self.log(node_id)
 
     def stop(self, *node_ids: int) -> None:
         for node_id in node_ids:

@@ -1,7 +1,6 @@
-"""A member that authenticates with ``peers.token``. It uses only public names, so that former versions run it, too."""
+"""A member that authenticates with ``peers.token``."""
 
 import json
-import os
 import sys
 from dataclasses import dataclass
 
@@ -39,7 +38,6 @@ def main():
 
     node_id, members, join = json.loads(sys.argv[1])
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
-    print(os.path.dirname(zc.__file__), flush=True)
     consensus = zc.node_service(
         node_id,
         [zc.InitialMember(*each) for each in members],

@@ -35,7 +35,6 @@ from zlayer_consensus.network import (
     raft_site,
     request_limits,
 )
-from zlayer_consensus.network._errors import error_body
 from zlayer_consensus.network._http._headers import identity_headers
 from zlayer_consensus.network._http._proofs import summary_of_reply
 from zlayer_consensus.network._http._token import PeerToken
@@ -236,7 +235,6 @@ class ProofTests(AuthenticationCase):
     async def assert_unproven(self, network: HttpNetwork, address: str) -> None:
         error = await refused(self, PeerUnreachable, Deferred.fromCoroutine(self.identify(network, address)))
         self.assertIn("no proof of the members' token", error.reason)
-        self.assertIn("Since 0.11", error.reason)
 
     async def test_request_has_the_documented_proof_and_not_the_token(self) -> None:
         peer = Peer(http_response(b"", b"503 Service Unavailable"))
@@ -259,21 +257,6 @@ class ProofTests(AuthenticationCase):
         for header, value in (("Authorization", f"Bearer {OLD}"), ("X-ZLayer-Proof", OLD)):
             self.assertEqual(await self.status_of(address, "vote", {**IDENTITIES, header: value}), 401)
 
-    async def test_refusal_names_0_10_only_if_the_request_has_a_token_itself(self) -> None:
-        url = f"http://{self.listen(self.site(token_file=self.file))}/raft/vote"
-        cases = [({}, False), ({"X-ZLayer-Proof": "0" * 64}, False), ({"Authorization": f"Bearer {OLD}"}, True)]
-        for headers, is_named in cases:
-            response: Any = await HTTPClient(Agent(reactor)).post(url, b"", headers={**IDENTITIES, **headers})
-            self.assertEqual(b"0.10" in await response.content(), is_named, headers)
-
-    async def test_member_that_asks_for_the_token_itself_is_said_to_run_0_10(self) -> None:
-        body = error_body("unauthenticated", "the request lacks the members' token")
-        for scheme, is_named in (b"Bearer", True), (b"ZLayer-Proof", False):
-            peer = Peer(http_response(body, b"401 Unauthorized\r\nWWW-Authenticate: " + scheme))
-            error = await refused(self, PeerRefused, self.network(OLD).call(self.listen(peer), ENVELOPE, VOTE, 1000))
-            self.assertEqual(error.refusal, "unauthenticated")
-            self.assertEqual("it runs 0.10" in str(error), is_named)
-
     async def test_reply_to_identify_needs_a_proof_of_a_token_that_the_caller_has(self) -> None:
         address = self.listen(self.site(token_file=self.token_file("server", NEW, OLD), insecure=True))
         for token in (OLD, NEW):
@@ -281,7 +264,6 @@ class ProofTests(AuthenticationCase):
         asking = Deferred.fromCoroutine(self.identify(self.network(OLD + "x"), address))
         error = await refused(self, PeerUnreachable, asking)
         self.assertIn("the proof in its reply is wrong", error.reason)
-        self.assertNotIn("0.10", error.reason)
         await self.assert_unproven(self.network(OLD), self.listen(self.site(insecure=True)))
 
     async def test_proof_of_a_reply_holds_for_no_other_request_or_reply(self) -> None:

@@ -346,11 +346,13 @@ class MembershipTests(NodeTestCase):
                 self.cluster.error(self.leader.raft_service.handle(envelope, request), InvalidMessage)
         last = self.leader.metrics().last
         wrong = (
-            ForwardedProposal(b"\xff", kind=1, session=0, sequence=0, timeout_ms=1000, frees=False),
-            ForwardedProposal(b"\x01", kind=2, session=0, sequence=0, timeout_ms=1000, frees=False),
-            ForwardedProposal(b"\x01", kind=1, session=1, sequence=0, timeout_ms=1000, frees=False),
-            ForwardedProposal(b"\x01", kind=1, session=1 << 63, sequence=1, timeout_ms=1000, frees=False),
-            ForwardedProposal(b"\x01", kind=1, session=0, sequence=0, timeout_ms=0, frees=False),
+            ForwardedProposal(b"\xff", kind=1, session=0, sequence=0, timeout_ms=1000, frees=False, previous=None),
+            ForwardedProposal(b"\x01", kind=2, session=0, sequence=0, timeout_ms=1000, frees=False, previous=None),
+            ForwardedProposal(b"\x01", kind=1, session=1, sequence=0, timeout_ms=1000, frees=False, previous=None),
+            ForwardedProposal(
+                b"\x01", kind=1, session=1 << 63, sequence=1, timeout_ms=1000, frees=False, previous=None
+            ),
+            ForwardedProposal(b"\x01", kind=1, session=0, sequence=0, timeout_ms=0, frees=False, previous=None),
         )
         reply: Any = self.cluster.result(
             self.leader.raft_service.handle(

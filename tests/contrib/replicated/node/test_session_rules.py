@@ -57,7 +57,11 @@ class SameBatchTests(ClassTestCase):
     def register(self) -> int:
         settings = SessionSettings.of(zc.ConsensusConfig()).encode(is_ordered=True)
         return self.execute(
-            [ForwardedProposal(settings, EntryKind.SESSION, session=0, sequence=0, timeout_ms=9000, frees=False)]
+            [
+                ForwardedProposal(
+                    settings, EntryKind.SESSION, session=0, sequence=0, timeout_ms=9000, frees=False, previous=None
+                )
+            ]
         )[0].index
 
     def call(self, session: int, sequence: int, ending: str = "result") -> ForwardedProposal:
@@ -149,7 +153,9 @@ class AppliedTests(SameBatchTests):
     def test_call_whose_reply_was_dropped_does_not_run_again(self) -> None:
         calls = self.each_ending()
         self.execute(calls)
-        drop = ForwardedProposal(b"", EntryKind.SESSION, self.ordered, sequence=3, timeout_ms=9000, frees=False)
+        drop = ForwardedProposal(
+            b"", EntryKind.SESSION, self.ordered, sequence=3, timeout_ms=9000, frees=False, previous=None
+        )
         self.in_turn([drop, self.call(self.windowed, 100)], calls)
         self.assertEqual({each.error for each in self.execute(calls)}, {SessionSequenceStale.code})
         self.assertEqual(len(RUNS), len(calls) + 1)
