@@ -237,6 +237,7 @@ class StoreArgumentTests(SynchronousTestCase):
             misspelt = implementer(contract)(type("Misspelt", (Counter,), {f"{method}s": lambda self, context: None}))
             error = self.assertRaises(TypeError, MemStateMachine, misspelt())
             self.assertRegex(str(error), rf"Misspelt does not implement {contract.__name__}.*{method}\(context\)")
+            self.assertIn(f"Is {method}s meant to be {method}?", str(error))
 
     def test_methods_of_a_contract_that_is_not_declared_are_refused(self) -> None:
         for contract, members in (
@@ -248,12 +249,17 @@ class StoreArgumentTests(SynchronousTestCase):
             error = self.assertRaises(TypeError, MemStateMachine, type("Silent", (Counter,), members)())
             self.assertIn(f"add {contract} to @implementer", str(error))
 
-    def test_undeclared_method_is_refused_even_if_it_is_misspelt_or_wrong(self) -> None:
-        for name in ("on_verison", "on_version", "next_timer", "on_timers", "state_digest"):
+    def test_undeclared_method_is_refused_even_if_its_parameters_are_wrong(self) -> None:
+        for name in ("on_version", "on_new_cluster", "next_timer", "on_timer", "state_digest"):
             members = dict.fromkeys(["apply", "snapshot", "restore", name], lambda self, *_: None)
             machine = implementer(IStateMachine)(type("Machine", (), members))()
             with self.assertRaisesRegex(TypeError, f"{name} of Machine would never be used"):
                 MemStateMachine(machine)
+
+    def test_helper_whose_name_is_similar_to_that_of_a_contracts_method_is_accepted(self) -> None:
+        for name in ("next_time", "_on_timer", "on_time", "on_timers", "_state_digest", "on_verison"):
+            machine = type("Scheduler", (Counter,), {name: lambda self: None})()
+            self.assertIs(MemStateMachine(machine).machine, machine)
 
     def test_methods_that_only_share_the_names_of_a_contract_are_accepted(self) -> None:
         bank = type("Bank", (Counter,), {"open": lambda self, account: None, "close": lambda self, account: None})()

@@ -336,6 +336,27 @@ class FrozenInstanceTests(SynchronousTestCase):
                 cluster.propose(command)
 
 
+class MisspellingWarningTests(SynchronousTestCase):
+    def warnings(self, name: str, **timers: Any) -> list[str]:
+        """Return the warnings about a machine that has a method of this name."""
+        scheduler = type("Scheduler", (FunctionStateMachine,), {name: lambda self: None})
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always", UserWarning)
+            with Cluster(Application(lambda: scheduler({"count": 0}, add, **timers))) as cluster:
+                cluster.propose(1)
+        return [str(each.message) for each in caught if each.category is UserWarning]
+
+    def test_name_that_is_similar_to_one_in_an_undeclared_contract_causes_one_warning(self) -> None:
+        [text] = self.warnings("on_verison")
+        self.assertRegex(text, "on_verison of Scheduler.* on_version, .* IStateVersions")
+
+    def test_other_name_causes_no_warning(self) -> None:
+        self.assertEqual(self.warnings("next_job"), [])
+
+    def test_helper_beside_the_method_of_a_declared_contract_causes_no_warning(self) -> None:
+        self.assertEqual(self.warnings("_on_timer", next_timer=lambda state: None, on_timer=lambda state, _: None), [])
+
+
 class NewStateWarningTests(SynchronousTestCase):
     """``Cluster`` warns if ``apply`` returns a new state instead of changing the state in place."""
 
