@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 import socket
-import threading
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final, TypeAlias
+from functools import partial
+from typing import Any, TypeAlias
 
 from ..._calls.waiting import Event
+from ..._util.name_lookups import CACHE_SECONDS, RETRY_SECONDS, start_lookup
 
 Address: TypeAlias = tuple[int, tuple[Any, ...]]
 """A family, and a socket address without a port."""
 Lookup: TypeAlias = Event[list[Address] | str]
 """Its value is the addresses, or why there are none."""
-
-_CACHE_SECONDS: Final = 10.0
-"""Seconds after which the next use of a name starts a new lookup. The cached result is used in the meantime."""
-_RETRY_SECONDS: Final = 1.0
-"""Seconds between a failed lookup and the next one."""
 
 
 class Names:
@@ -43,8 +39,7 @@ class Names:
         latest = self._latest.get(host)
         if latest is None or (latest.is_set and self._seconds() >= self._due[host]):
             try:
-                # A daemon thread, so that the process can exit.
-                threading.Thread(target=self._look_up, args=(host, lookup), name="name lookup", daemon=True).start()
+                start_lookup(partial(self._look_up, host, lookup))
             except RuntimeError:  # no thread can be started, as in an atexit function of Python 3.12
                 self._look_up(host, lookup)
             self._latest[host] = lookup
@@ -54,15 +49,15 @@ class Names:
     def refresh_soon(self, host: str) -> None:
         """Look up a name again soon, because its addresses do not respond and may have changed."""
         if host in self._due:
-            self._due[host] = min(self._due[host], self._seconds() + _RETRY_SECONDS)
+            self._due[host] = min(self._due[host], self._seconds() + RETRY_SECONDS)
 
     def _look_up(self, host: str, lookup: Lookup) -> None:
         try:
             found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except Exception as error:  # whatever happens, the lookup has to end, because callers wait for it
-            self._due[host] = self._seconds() + _RETRY_SECONDS
+            self._due[host] = self._seconds() + RETRY_SECONDS
             lookup.set(getattr(error, "strerror", None) or str(error))
         else:
-            self._due[host] = self._seconds() + _CACHE_SECONDS
+            self._due[host] = self._seconds() + CACHE_SECONDS
             lookup.set([(family, address) for family, _, _, _, address in found])
             self._found[host] = lookup
