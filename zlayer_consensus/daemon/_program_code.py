@@ -13,6 +13,7 @@ from twisted.python.failure import Failure
 
 from ..errors import MainFailed
 from ..node import ConsensusNode
+from ._application import one_line
 from ._dependents import Dependents
 
 _MAIN_SECONDS = 5.0
@@ -67,7 +68,7 @@ class ProgramCode:
                     id=self._node.node_id,
                 )
                 await self._node.wait.metrics(lambda status: not status.stands_aside)
-            raise MainFailed(f"{type(error).__name__}: {error}") from error
+            raise MainFailed(one_line(error)) from error
 
     async def stop(self) -> None:
         """End ``main`` and the services, and wait for them for a limited time."""
