@@ -6,6 +6,7 @@ A route either gets the head and the body of a request directly, or passes the r
 - ``_channel``: runs twisted.web's requests and resources on such a connection.
 - ``_site``: what the connections of a listener share: limits, routes, slots, budgets and counters.
 - ``_policy``, ``_api``, ``_streams``: what routes are written with: policies, options, JSON, and responses in parts.
+- ``_finish``: the end of a route, with a response or after its client has left.
 - ``_pool``, ``_resolver``, ``_treq``: outgoing connections, the lookup of their names, and a small treq client.
 - ``_congestion``, ``_flush``: BBR for single sockets, and sending without a turn of the event loop.
 """
