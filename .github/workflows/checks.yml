@@ -1,4 +1,4 @@
-# The quick checks, for a host with GitHub Actions. .ci/run has all of them.
+# The quick checks, for a host with GitHub Actions. nightly.yml runs all of them.
 name: Checks
 
 on:
