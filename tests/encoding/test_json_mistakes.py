@@ -64,3 +64,17 @@ def test_constructor_may_convert_a_value_of_another_type():
 def test_refusal_of_a_time_has_an_example_that_is_accepted(kind):
     _, example, _ = refusal_of(kind, "soon").split('"')
     assert isinstance(declare_raft_types(kind).request_codec.from_json(example), kind)
+
+
+@pytest.mark.parametrize(
+    ("kind", "text", "expected"),
+    [
+        (datetime, "2027-12-31T23:59:59.999999999Z", "2027-12-31T23:59:59.999999+00:00"),
+        (datetime, "2027-12-31T23:59:59.9999995+01:00", "2027-12-31T23:59:59.999999+01:00"),
+        (datetime | None, "9999-12-31T23:59:59.9999999", "9999-12-31T23:59:59.999999"),
+        (time, "23:59:59.999999999", "23:59:59.999999"),
+        (time, "12:00:00.5", "12:00:00.500000"),
+    ],
+)
+def test_digits_beyond_microseconds_are_cut_off_and_not_rounded(kind, text, expected):
+    assert declare_raft_types(kind).request_codec.from_json(text).isoformat() == expected

@@ -171,6 +171,15 @@ class NamedEndpointTests(ResolverTestCase):
         self.finish_lookups()
         self.assertEqual([client[:2] for client in self.reactor.tcpClients], [("192.0.2.1", 7001)])
 
+    def test_endpoint_connects_to_a_name_that_idna_does_not_allow(self) -> None:
+        for host in ("db_1", "_db.shop_net", "db--1", "db-"):
+            self.records[host] = ["192.0.2.1"]
+            endpoint = NamedEndpoint(self.reactor, self.names, host, 7001, 5)
+            connecting = endpoint.connect(Factory.forProtocol(Protocol))
+            self.finish_lookups()
+            self.assertNoResult(connecting)
+            self.assertEqual(self.reactor.tcpClients.pop()[:2], ("192.0.2.1", 7001))
+
     def test_lookup_error_names_the_host_and_the_reason(self) -> None:
         connecting = self.endpoint.connect(Factory.forProtocol(Protocol))
         self.finish_lookups()

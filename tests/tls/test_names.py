@@ -44,3 +44,7 @@ def test_name_that_is_for_no_host_does_not_affect_the_others(other: x509.General
 
 def test_common_name_does_not_count() -> None:
     assert not is_valid_for(certificate([]), "node.example")
+
+
+def test_name_may_have_an_underscore() -> None:
+    assert is_valid_for(certificate([x509.DNSName("db_1")]), "db_1")
