@@ -15,9 +15,7 @@ from tests.kits.simulated_nodes.json_calls import send_json
 from zlayer_consensus.errors import ConversionError
 from zlayer_consensus.testing import Cluster
 
-LOST = (
-    "would lose its zone, Europe/Berlin.*UTC and the name of the zone.*if a constructor sets the zone, use a property"
-)
+LOST = "would lose its zone, Europe/Berlin.*its local date, or the time with a fixed offset. A constructor may not set"
 
 
 class NeedsDate(tzinfo):
