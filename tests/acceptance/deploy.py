@@ -84,7 +84,7 @@ def systemd(image: Image) -> None:
     shut_down(machine, "reboot")
     machine = Machine(image, "node-1", 1)
     until(has_apples)
-    until(lambda: machine.run("sh", "-c", "/srv/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
+    until(lambda: machine.run("sh", "-c", "/opt/zconsensus/bin/zconsensus backup --verify /backups/*.backup"))
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
     shut_down(machine, "poweroff")

@@ -261,7 +261,7 @@ class InitTests(CliTestCase):
         self.init("a=10.0.0.1")
         units = [self.root / "cluster" / "a" / name for name in SYSTEMD_UNITS]
         for unit in units:  # systemd checks that the programs exist
-            unit.write_text(unit.read_text().replace("/srv/zconsensus/bin", str(Path(sys.executable).parent)))
+            unit.write_text(unit.read_text().replace("/opt/zconsensus/bin", str(Path(sys.executable).parent)))
         command = ["systemd-analyze", "verify", *map(str, units)]
         found = subprocess.run(command, capture_output=True, text=True, check=False)
         self.assertEqual((found.returncode, found.stderr), (0, ""))

@@ -67,7 +67,7 @@ def follow_postgresql(directory: Path) -> str:
         if command.startswith(("patronictl", "kill")):
             lines.append(_SETTLED)
         # The page's environments are replaced by those of this checkout.
-        lines.append(command.replace("/srv/zconsensus/", f"{sys.prefix}/").replace("/srv/patroni/", f"{ENVIRONMENT}/"))
+        lines.append(command.replace("/opt/zconsensus/", f"{sys.prefix}/").replace("/opt/patroni/", f"{ENVIRONMENT}/"))
     (directory / "docs").symlink_to(DOCS)
     if "\n hello\n again\n" not in (printed := _run(lines, directory)):
         raise Failed(f"a row is missing after the failover:\n{printed}")

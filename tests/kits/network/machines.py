@@ -63,8 +63,13 @@ set -e
 mount --make-rprivate /
 mount -t proc proc /proc
 mount -t tmpfs tmpfs /srv
-mkdir -p /srv/zconsensus/bin /srv/etc
-mount --bind "$1" /srv/zconsensus/bin
+mkdir /srv/opt /srv/etc
+# Python or the checkout may be in /opt, so all else stays there.
+mount --rbind /opt /srv/opt
+mount -t tmpfs tmpfs /opt
+find /srv/opt -mindepth 1 -maxdepth 1 ! -name zconsensus -exec ln -s {} /opt ';'
+mkdir -p /opt/zconsensus/bin
+mount --bind "$1" /opt/zconsensus/bin
 mount --rbind /etc /srv/etc
 mount -o remount,bind,ro /srv/etc
 ip link add name lan type bridge
@@ -213,8 +218,8 @@ def _serve(directory: str, ready: Any) -> None:
     subprocess.run(["bash", "-c", _SETUP, "", f"{directory}/bin"], check=True)
     # The scripts find the same programs whether or not the virtual environment is active.
     outside = [each for each in os.get_exec_path() if each != _SCRIPTS or sys.prefix == sys.base_prefix]
-    os.environ["PATH"] = os.pathsep.join(["/srv/zconsensus/bin", *outside])
-    sys.prefix = "/srv/zconsensus"
+    os.environ["PATH"] = os.pathsep.join(["/opt/zconsensus/bin", *outside])
+    sys.prefix = "/opt/zconsensus"
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(f"{directory}/programs")
