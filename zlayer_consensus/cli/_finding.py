@@ -10,6 +10,9 @@ import attrs
 from ..errors import ExitCode
 from ._output import Output, printable
 
+SHOW_LOG: Final = "journalctl -u zconsensus, or kubectl logs POD"
+"""The commands that show a node's log. Whoever asks may be on another machine, so both are named."""
+
 _SEVERITIES: Final = ("error", "warning", "note")
 
 

@@ -77,6 +77,7 @@ spec:
             httpGet: {path: /ready, port: client, scheme: HTTPS}
             periodSeconds: 2
             timeoutSeconds: 5
+            failureThreshold: 2 # until then, the service sends reads to a pod that stands aside, and they fail
           securityContext: *restricted
           volumeMounts:
             - {name: data, mountPath: /var/lib/zconsensus}
