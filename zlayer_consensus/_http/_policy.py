@@ -10,6 +10,7 @@ from twisted.python.failure import Failure
 
 from .._access.admission import WITHOUT_SLOT, RequestKind
 from .._access.rights import ANYBODY, Principal, Right
+from .._encoding.json_refusals import without_excluded
 from ..errors import DomainError, RequestRefused
 from ._api import MAX_JSON_BYTES, ApiError
 from ._headers import Head
@@ -144,6 +145,8 @@ class HttpRequest:
 
         :meta private:
         """
+        if isinstance(error, DomainError):
+            error = without_excluded(error, None)
         return self.refused(ApiError(403, error.reason, error.message, **error.details))
 
     def log_forbidden(self, failure: Failure) -> Failure:

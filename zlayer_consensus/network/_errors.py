@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from .._encoding import cbor
 from .._encoding.plain import PlainCodec
+from .._encoding.refusal_marks import sent_details
 from .._encoding.validation import U64, matching, validate
 from .._util.node_ids import follows
 from ..errors import (
@@ -20,6 +21,7 @@ from ..errors import (
     UNAUTHENTICATED,
     ClusterMismatch,
     ConsensusError,
+    DomainError,
     InvalidMessage,
     NodeRemoved,
     OutcomeUnknown,
@@ -193,6 +195,8 @@ def encode_forwarded_error(error: ConsensusError) -> tuple[str, bytes]:
     """
     kind = next(kind for kind in type(error).__mro__ if kind in _PARAMETERS)
     attributes = error.attributes()
+    if isinstance(error, DomainError):
+        attributes["details"] = sent_details(error)
     return kind.code, _ATTRIBUTE_CODEC.encode({name: attributes[name] for name in _PARAMETERS[kind]})
 
 
