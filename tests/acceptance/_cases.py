@@ -12,7 +12,7 @@ from twisted.trial.unittest import SkipTest, TestCase
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
 
 from . import full_disks, kill_all
-from ._harness import STORAGE, Harness
+from ._harness import STEADY_TIMEOUTS, STORAGE, Harness
 from ._keys import Keys
 
 # With these settings, even a few writes cause snapshots and purges.
@@ -42,6 +42,12 @@ class ScenarioTestCase(TestCase):
         self.addCleanup(cluster.stop)
         harness = Harness(cluster, reactor, 1, lambda text: None, self.keys)
         self.addCleanup(lambda: self._close(harness))
+        return harness
+
+    def steady_harness(self, raft: Mapping[str, Any], *arguments: Any) -> Harness:
+        """Return a harness for a scenario that allows no election. A node's long turn fails it, but no busy machine."""
+        harness = self.harness({**raft, **STEADY_TIMEOUTS}, *arguments)
+        harness.monitor.judges_turns = True
         return harness
 
     async def _close(self, harness: Harness) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from tests.kits.real_nodes.local_cluster import LocalCluster
+from tests.kits.real_nodes.turns import check_turns
 from tests.kits.system import ClusterFailed
 
 from ._http import HttpClient, NoResponse
@@ -28,6 +29,8 @@ class StatusMonitor:
         self._digests: dict[int, tuple[int, str]] = {}
         self._terms: dict[int, int] = {}
         self.statuses = 0
+        self.judges_turns = False
+        """Whether a long turn of an event loop is a failure; see :mod:`tests.kits.real_nodes.turns`."""
 
     @property
     def terms(self) -> int:
@@ -51,6 +54,8 @@ class StatusMonitor:
 
     def _observe(self, status: dict[str, Any], term: int) -> None:
         self.statuses += 1
+        if self.judges_turns:
+            check_turns(status)
         node_id = status["id"]
         for leader in {status["leader_id"], node_id if status["role"] == "leader" else None} - {None}:
             other = self._leaders.setdefault(status["term"], leader)

@@ -76,7 +76,8 @@ class LargeState(UnderLoad):
         leader = await self._harness.leader()
         term = (await self._cluster.status(leader))["term"]
         yield
-        if (await self._cluster.status(leader))["term"] != term:
+        statuses = {each: await self._harness.monitor.status(each, TIMEOUT) for each in self._harness.running}
+        if statuses[leader]["term"] != term:
             raise ClusterFailed(f"node {leader} has lost its leadership")
 
     async def _wait_for_digests(self) -> None:

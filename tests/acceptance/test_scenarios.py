@@ -11,7 +11,7 @@ from zlayer_consensus.errors import ProposalTooLarge
 
 from . import interrupted_transfer, kill_all, large_log, large_state, memory, responses, torture
 from ._cases import FREQUENT_SNAPSHOTS, ScenarioTestCase
-from ._harness import SHORT_TIMEOUTS, STEADY_TIMEOUTS, STORAGE
+from ._harness import SHORT_TIMEOUTS, STORAGE
 from .catch_up import CatchUp, settings
 from .stopped import StoppedFollower, StoppedLeader
 
@@ -26,7 +26,7 @@ class ScenarioTests(ScenarioTestCase):
 
     async def test_suspended_follower_does_not_disrupt_the_leader_when_it_resumes(self) -> None:
         """A follower whose election timer expired while it was suspended must not raise the term (H-10)."""
-        await StoppedFollower(self.harness(STEADY_TIMEOUTS), seconds=4).run()
+        await StoppedFollower(self.steady_harness({}), seconds=4).run()
 
     async def test_suspended_leader_serves_no_stale_reads_when_it_resumes(self) -> None:
         """A leader that resumes does not know yet that another node has become the leader and accepted writes."""
@@ -34,12 +34,12 @@ class ScenarioTests(ScenarioTestCase):
 
     async def test_lagging_and_new_nodes_catch_up_by_snapshot(self) -> None:
         """A node needs a snapshot if every other node has purged the entries that it lacks."""
-        await CatchUp(self.harness(settings(600)), entries=600, writers=12, keys=5).run()
+        await CatchUp(self.steady_harness(settings(600)), entries=600, writers=12, keys=5).run()
 
     @pytest.mark.extended
     async def test_interrupted_snapshot_transfers_complete(self) -> None:
         """A transfer resumes if the receiver was suspended, and starts over if either side was killed."""
-        harness = self.harness({**interrupted_transfer.RAFT, **STEADY_TIMEOUTS, "_snapshot_chunk_bytes": 8 << 10})
+        harness = self.steady_harness({**interrupted_transfer.RAFT, "_snapshot_chunk_bytes": 8 << 10})
         await interrupted_transfer.InterruptedTransfer(harness, keys=5_000, stopped=2.0).run()
 
     async def test_requests_are_forwarded_limited_in_size_and_applied_once_despite_failures(self) -> None:
@@ -60,10 +60,9 @@ class ScenarioTests(ScenarioTestCase):
         await large_log.LargeLog(harness, 50_000, STORAGE["segment_bytes"]).run()
         self.assertIn("start 2: ready", messages[-1])
 
-    @pytest.mark.extended
     async def test_large_plain_state_goes_through_a_deploy_a_kill_and_a_new_member_without_a_failed_call(self) -> None:
         """The members compare their states more often than by default, or ``status --wait`` would take long."""
-        harness = self.harness({**STEADY_TIMEOUTS, "digest_interval": 1}, {}, large_state.APPLICATION)
+        harness = self.steady_harness({"digest_interval": 1}, {}, large_state.APPLICATION)
         await large_state.LargeState(harness, 10_000).run()
 
     @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")

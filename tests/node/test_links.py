@@ -186,6 +186,23 @@ class ReadIndexTimeoutTests(SynchronousTestCase):
         self.assertEqual(self.timeout_of_a_read(), self.usual)
 
 
+class NarrowLinkTests(SynchronousTestCase):
+    @pytest.mark.slow
+    def test_write_that_takes_longer_than_any_election_timeout_causes_no_election(self) -> None:
+        cluster = NodeCluster(self)
+        cluster.network = MemoryNetwork(cluster.clock, cluster.random, streams=True)
+        leader = cluster.bootstrap(1, 2, 3)
+        cluster.run(1.0)
+        term = leader.metrics().term
+        for follower in cluster.followers():
+            cluster.network.link(leader.peer_address, follower.peer_address).bandwidth = 125_000
+
+        started = cluster.clock.seconds()
+        cluster.result(leader.propose(["set", "k", bytes(900_000)], timeout=60, retry=False), 60)
+        self.assertGreater(cluster.clock.seconds() - started, 7)
+        self.assertEqual({node.metrics().term for node in cluster.nodes.values()}, {term})
+
+
 class HighLatencyLinkTests(SynchronousTestCase):
     def test_leader_reports_a_slow_link_while_the_round_trips_of_heartbeats_are_long(self) -> None:
         cluster = NodeCluster(self)

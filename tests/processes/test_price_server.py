@@ -18,6 +18,9 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment, free_ports
 from zlayer_consensus import blocking
 
+TIMED_OUT = [{"error": "DeadlineExceeded"}, {"error": "NotLeader"}]
+"""How a listing ends if a page times out, at a node that has a leader and at one that has none."""
+
 
 def is_open(port):
     with socket.socket() as probe:
@@ -29,12 +32,14 @@ def listing(port):
         return [json.loads(line) for line in lines]
 
 
-def complete_listing(port):
-    """Ask again after an error, as a client does: the server gives each page only two seconds."""
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while "error" in (lines := listing(port))[-1]:
-        assert time.monotonic() < deadline, lines[-1]
-    return lines
+def listing_despite_a_stall(port):
+    """Ask once more if a page has timed out. The server gives it two seconds, so a stall of three ends one listing."""
+    started = time.monotonic()
+    lines = listing(port)
+    if lines[-1] not in TIMED_OUT:
+        return lines
+    assert time.monotonic() - started >= 2
+    return listing(port)
 
 
 def look_up(port, name):
@@ -73,14 +78,14 @@ class PriceServerTests(ProcessesTestCase):
         addresses = [cluster.nodes[2].client_address]
         with blocking.ApplicationClient(example("catalog").application, addresses, timeout=WAIT_TIMEOUT) as client:
             example("bulk_load").load(client, (f"{name},{cents}" for name, cents in products))
-        self.assertEqual(complete_listing(port), [*products, {"complete": True}])
+        self.assertEqual(listing_despite_a_stall(port), [*products, {"complete": True}])
 
         cluster.kill(2)
         cluster.kill(3)
         self.assertEqual(look_up(port, b"product 00007"), {"cents": 7})
         self.assertEqual(look_up(port, b"\xff"), {"cents": None})
         [verdict] = listing(port)
-        self.assertIn("error", verdict)
+        self.assertIn(verdict, TIMED_OUT)
 
         cluster.kill(1, signal.SIGTERM)
         await deferToThread(cluster.nodes[1].process.wait, WAIT_TIMEOUT)

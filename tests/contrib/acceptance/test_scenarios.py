@@ -8,7 +8,6 @@ import pytest
 
 from tests.acceptance import _snapshots, kill_all, memory, responses, torture
 from tests.acceptance._cases import FREQUENT_SNAPSHOTS, ScenarioTestCase
-from tests.acceptance._harness import STEADY_TIMEOUTS
 
 from . import large_database, snapshot_load
 from ._store import Store
@@ -30,8 +29,8 @@ class ScenarioTests(ScenarioTestCase):
 
     async def test_snapshots_under_write_load_cause_no_leader_change(self) -> None:
         """Snapshots are taken, sent and installed while writes continue."""
-        harness = self.harness({**_snapshots.settings(), **STEADY_TIMEOUTS})
-        # Timing is not checked, because other tests may run at the same time.
+        harness = self.steady_harness(_snapshots.settings())
+        # The limit of 50 ms is not checked, because other tests may run at the same time.
         await snapshot_load.SnapshotLoad(harness, keys=5_000, rounds=1, strict=False).run()
 
     async def test_requests_are_forwarded_limited_in_size_and_applied_once_despite_failures(self) -> None:

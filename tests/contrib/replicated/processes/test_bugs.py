@@ -16,6 +16,7 @@ from tests.contrib.kits.applications import buggy
 from tests.contrib.kits.applications.buggy import Buggy
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
 from tests.kits.real_nodes.processes import STEADY_LEADER, WAIT_TIMEOUT
+from tests.kits.real_nodes.turns import check_turns
 from tests.kits.system import wait_for
 from zlayer_consensus import blocking
 
@@ -51,7 +52,9 @@ class Running:
         self.client.propose(Buggy.add("last"))
         for node_id in self.cluster.nodes:
             assert self.request(node_id, "calls/all", {}) == {"result": ["first", *texts, "last"]}
-            assert self.request(node_id, "status")["term"] == self.term
+            status = self.request(node_id, "status")
+            assert status["term"] == self.term
+            check_turns(status)
             self.request(node_id, "snapshot", {})
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter as Tally
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -13,7 +12,7 @@ from typing import Any
 import pytest
 from treq.client import HTTPClient
 from twisted.internet import reactor as _reactor
-from twisted.internet.defer import Deferred, DeferredList, gatherResults
+from twisted.internet.defer import DeferredList
 from twisted.internet.ssl import Certificate
 from twisted.internet.task import deferLater
 from twisted.web.client import Agent, BrowserLikePolicyForHTTPS
@@ -60,7 +59,7 @@ class Migrated(Later, name="Counter"):
 
 
 class Burst(Resource):
-    """POST makes 60 calls at once, whose timeouts alternate, and responds with their outcomes."""
+    """POST makes a call for each of a list of timeouts, all at once, and responds with their outcomes."""
 
     isLeaf = True
 
@@ -73,7 +72,7 @@ class Burst(Resource):
             request.write(json.dumps(["ok" if is_ok else each.type.__name__ for is_ok, each in outcomes]).encode())
             request.finish()
 
-        calls = [self._node.propose(Counter.add_slowly(), timeout=each) for each in [2, 60] * 30]
+        calls = [self._node.propose(Counter.add_slowly(), timeout=each) for each in json.load(request.content)]
         _ = DeferredList(calls, consumeErrors=True).addCallback(respond)
         return NOT_DONE_YET
 
@@ -134,13 +133,10 @@ class ProxyTests(ProxiedTestCase):
         trust = Certificate.loadPEM((self.files / "authority.pem").read_bytes())
         http = HTTPClient(Agent(reactor, BrowserLikePolicyForHTTPS(trust)))
         headers = Headers({"Authorization": [f"Bearer {TOKEN}"], "Content-Type": ["application/json"]})
-        outcomes = Tally[str]()
-        while outcomes["Overloaded"] <= 20:  # while a process stalls, commands time out instead
-            bursts: list[Deferred[Any]] = []
-            for _ in range(3):
-                posting = http.post(f"https://{address}/app", data=b"{}", headers=headers)
-                bursts.append(posting.addCallback(lambda response: response.json()))
-                await deferLater(reactor, 1)
-            outcomes.update(each for burst in await gatherResults(bursts) for each in burst)
-        applied = await client.query(Counter.plus(-1))
-        self.assertIn(applied - outcomes["ok"], range(outcomes["OutcomeUnknown"] + 1), outcomes)
+        # The first calls take 10 s, so no hurried one can run in time. It is refused after a quarter of its timeout,
+        # which leaves enough time for a stall.
+        patient, hurried = 2 * WAIT_TIMEOUT, 8
+        timeouts = [patient] * 200 + [hurried, patient] * 25
+        response = await http.post(f"https://{address}/app", data=json.dumps(timeouts).encode(), headers=headers)
+        self.assertEqual(await response.json(), ["ok"] * 200 + ["Overloaded", "ok"] * 25)
+        self.assertEqual(await client.query(Counter.plus(-1)), 225)
