@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final, NoReturn, Self
@@ -10,6 +11,9 @@ from typing import Any, Final, NoReturn, Self
 from .._util.text import NotUtf8, decode_text
 
 _MAX_DIGITS: Final = 40
+_MAX_VALUES: Final = 1 << 14
+"""The maximum number of values in a call. The JSON is parsed in the event loop."""
+_STRING: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 
 
 def _short(number: str) -> str:
@@ -67,6 +71,18 @@ def _without_repeated_names(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         [(name, _)] = Counter(name for name, _ in pairs).most_common(1)
         raise ValueError(f"an object has the same name twice: {name[:80]!r}")
     return value
+
+
+def estimate_values(data: bytes) -> int:
+    """Estimate the number of values in JSON, by counting commas and opening brackets."""
+    return sum(map(data.count, b",[{"))
+
+
+def check_count_of_values(data: bytes) -> None:
+    """Raise :exc:`ValueError` if a call in JSON has too many values."""
+    # The first count is fast, but includes the contents of strings.
+    if estimate_values(data) > _MAX_VALUES and estimate_values(_STRING.sub(b"", data)) > _MAX_VALUES:
+        raise ValueError(f"it has more than {_MAX_VALUES} values; send it with a client in Python")
 
 
 def named_call(name: str, arguments: bytes) -> bytes:

@@ -208,7 +208,7 @@ class SubscriberTests(ReplayTestCase):
         found = {
             each["index"]: (each["outcome"], each["refusal"]["reason"] if "refusal" in each else each["result"])
             for each in self.outcomes("--from", first, name="good_2", source=directory)
-            if each["outcome"] != "repeated"
+            if each["kind"] == "outcome" and each["outcome"] != "repeated"
         }
         self.assertEqual(found, {index: outcome for index, (outcome, _) in seen.items() if index >= first})
         self.assertGreater(len(found), 40)
