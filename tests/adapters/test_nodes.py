@@ -30,6 +30,7 @@ from zlayer_consensus._adapters import node as adapter
 from zlayer_consensus.errors import (
     AddressInUse,
     ApplyFailed,
+    ConfigError,
     NodeNotStarted,
     NodeRemoved,
     StorageLocked,
@@ -512,3 +513,50 @@ from tests.kits.applications.counter import COUNTER, Add
 node = blocking.Node(1, members, "data", COUNTER)
 add = Add()
 """
+
+
+EARLY_CALLS: dict[str, Any] = {
+    "propose": lambda node: node.propose("a"),
+    "query": lambda node: node.query(Length()),
+    "read_state": lambda node: node.read_state(len),
+    "wait_until": lambda node: node.wait_until(len),
+    "watch": lambda node: anext(node.watch(Length())),
+    "status": lambda node: node.status(),
+    "members": lambda node: node.members(),
+    "register_session": lambda node: node.register_session(),
+    "change_membership": lambda node: node.change_membership([1]),
+    "backup": lambda node: node.backup(print),
+    "when_stopped": lambda node: node.when_stopped(),
+}
+
+
+@pytest.mark.parametrize("name", EARLY_CALLS)
+def test_call_before_the_start_gives_other_asyncio_tasks_a_turn(tmp_path: Path, name: str) -> None:
+    """One of them may be about to start the node, which a retry loop would otherwise prevent."""
+
+    async def call() -> None:
+        node = aio.Node(1, {1: "127.0.0.1:7001"}, tmp_path, ITEMS)
+        other = asyncio.Event()
+        asyncio.get_running_loop().call_soon(other.set)
+        with pytest.raises(NodeNotStarted):
+            await EARLY_CALLS[name](node)
+        assert other.is_set()
+
+    asyncio.run(call())
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_error_of_a_node_that_will_never_start_is_not_temporary(tmp_path: Path, has_failed: bool) -> None:
+    async def call() -> None:
+        node = aio.Node(1, {1: "127.0.0.1:7001"}, tmp_path, ITEMS, transport="pigeon")
+        if has_failed:
+            with pytest.raises(ConfigError):
+                await node.start()
+        else:
+            await node.shutdown()
+
+        with pytest.raises(zc.NodeStopped) as raised:
+            await node.propose("a")
+        assert not isinstance(raised.value, zc.TemporaryError)
+
+    asyncio.run(call())
