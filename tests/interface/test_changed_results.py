@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from typing import Any
 
 import pytest
@@ -81,6 +81,45 @@ def test_test_of_an_upgrade_refuses_an_enum_whose_members_have_other_values(wher
         cluster.restart(1, old)
         with pytest.raises(ValueError, match="has another value for BUSY"):
             cluster.restart(1, inserted)
+
+
+def release_with_field(where: str, version: int, **default: Any) -> zc.Application:
+    """Return an application that has the field ``owed`` in one place, or in none, with a default."""
+    fields: Any = {place: [] for place in PLACES} | {where: [("owed", list[int] | None, field(**default))]}
+    response: Any = make_dataclass("Receipt", fields["response"])
+    result: Any = make_dataclass("Bill", fields["result"])
+    take = make_dataclass("Take", [], bases=(zc.Command[response],))
+    find = make_dataclass("Find", fields["query"], bases=(zc.Query[result],))
+    taken = make_dataclass("Taken", [("how", int), *fields["refusal"]], bases=(zc.DomainError,))
+    types: Any = zc.declare_raft_types(take, client_commands=take, client_queries=find, refusals=taken)
+    return function_application({}, lambda state, command: 1, types=types, query=lambda *_: 1, version=version)
+
+
+@pytest.mark.parametrize("where", PLACES)
+@pytest.mark.parametrize("default", [{"default": None}, {"default_factory": list}])
+def test_simulation_refuses_a_release_that_has_lost_a_field_with_a_default(where: str, default: Any) -> None:
+    old = release_with_field(where, 1, **default)
+    with pytest.raises(ValueError, match="owed was removed"):
+        simulate(old, upgrade_to=release_with_field("nowhere", 2), commands=lambda *_: None)
+
+
+@pytest.mark.parametrize("where", PLACES)
+@pytest.mark.parametrize("version", [1, 2])
+def test_cluster_refuses_a_release_that_has_lost_a_field_with_a_default(where: str, version: int) -> None:
+    new = release_with_field("nowhere", version)
+    with Cluster(release_with_field(where, 1, default=None)) as cluster:
+        for node_id in (1, 2):
+            with pytest.raises(ValueError, match="owed was removed"):
+                cluster.restart(node_id, new)
+
+
+@pytest.mark.parametrize(("version", "is_same_object"), [(1, True), (2, True), (2, False)])
+def test_rollback_may_lose_the_field_that_a_release_has_added(version: int, is_same_object: bool) -> None:
+    old = release_with_field("nowhere", 1)
+    with Cluster(old) as cluster:
+        cluster.restart(1, release_with_field("result", version, default=None))
+        cluster.restart(1, old if is_same_object else release_with_field("nowhere", 1))
+        assert cluster.wait(cluster.node(1).wait.ready()).applied_version == 1
 
 
 MIXED: dict[Any, str] = {1: "number", "1": "text"}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import runpy
 import warnings
@@ -11,7 +12,7 @@ from functools import partial
 from typing import Any
 
 import pytest
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock, deferLater
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -214,6 +215,33 @@ class FaultTests(ClusterTestCase):
 
 
 class BackgroundWorkTests(ClusterTestCase):
+    def test_restart_cancels_main_while_its_node_still_takes_commands(self) -> None:
+        async def main(node: ConsensusNode) -> None:
+            try:
+                await Deferred()
+            except CancelledError:
+                if not node.metrics().stopped:
+                    await node.propose(100)
+                raise
+
+        cluster = self.cluster(COUNTER.replace(main=main))
+        for node_id in (1, 2, 3):
+            cluster.wait(cluster.node(node_id).wait.ready())
+            cluster.restart(node_id)
+        self.assertEqual(cluster.read_state(count), 3)
+
+    def test_restart_waits_five_seconds_for_a_main_that_does_not_end(self) -> None:
+        async def main(_node: ConsensusNode) -> None:
+            with contextlib.suppress(CancelledError):
+                await Deferred()
+            await Deferred()
+
+        cluster = self.cluster(COUNTER.replace(main=main))
+        cluster.wait(cluster.node(1).wait.ready())
+        started = cluster.clock.seconds()
+        cluster.restart(1)
+        self.assertApproximates(cluster.clock.seconds() - started, 5, 0.5)
+
     def test_main_and_while_leader_run_until_their_node_stops(self) -> None:
         running: set[tuple[str, int]] = set()
 

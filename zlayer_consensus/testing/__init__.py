@@ -5,7 +5,7 @@
 - ``_cluster_plugin``: what it does by the kind of its application.
 - ``_calls``, ``_call_router``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
 - ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
-  ``_enum_values``: its checks of an application.
+  ``_changed_calls``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
 - ``_contracts``, ``crashes``: test suites for replaceable parts.
 - ``simulation``, ``simulate``, ``pytest_plugin``, ``linearizability``: the simulator, its entry points, and its
