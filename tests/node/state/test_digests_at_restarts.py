@@ -14,7 +14,7 @@ from tests.node._helpers import UpgradeTestCase
 from zlayer_consensus import Application, FunctionStateMachine
 from zlayer_consensus.storage import IStateDigest
 
-SECONDS = 4.0
+SECONDS = 2.0
 """How long a digest takes."""
 
 pytestmark = pytest.mark.slow
@@ -60,6 +60,8 @@ class RestartTests(UpgradeTestCase):
 
     def test_each_restart_is_compared_at_once_and_only_once(self) -> None:
         for count, node_id in enumerate((2, 3, 2), 1):
+            # After a change, the member stops with a snapshot, so it need not first hash its state to check a replay.
+            self.cluster.result(self.cluster.nodes[node_id].propose(["set", "a", count]))
             self.replace(node_id, self.release(1))
             self.assertLess(self.wait_until_compared(node_id), 2 * SECONDS)
             self.assertEqual(self.leader.machine.digests, count)
