@@ -98,6 +98,53 @@ class RevocationTests(SynchronousTestCase):
         self.assertIn("from now on; it revokes 1 certificates", lines)
         self.assertIn('for members failed: the certificate of "node-2" is revoked', lines)
 
+    def numbered(self, number: int, *revoked: Holder, issuer: Holder | None = None) -> bytes:
+        return revocation_list(issuer or self.root, revoked, [x509.CRLNumber(number)])
+
+    def put(self, *lists: bytes) -> tuple[str, int]:
+        """Replace the file; return the problem with it, and how many certificates are revoked."""
+        self.crl.write_bytes(b"".join(lists))
+        self.tls.refresh()  # only the second failure is a problem
+        return self.tls.refresh(), self.tls.revoked
+
+    def test_older_list_is_refused_until_the_same_or_a_newer_one_is_back(self) -> None:
+        self.assertEqual(self.put(self.numbered(7, self.two)), ("", 1))
+        problem, revoked = self.put(self.numbered(6))
+        self.assertRegex(problem, "has list 6 of .*, which is older than list 7 of .*; put the newest back")
+        self.assertEqual((revoked, [link.open for link in self.links(self.two)]), (1, [False, False]))
+
+        self.assertEqual(self.put(self.numbered(7, self.two)), ("", 1))
+        self.assertEqual(self.put(self.numbered(8)), ("", 0))
+
+    def test_newest_of_several_lists_in_the_file_counts(self) -> None:
+        old = self.numbered(6, self.three)
+        new = self.numbered(7, self.two)
+        self.assertEqual([self.put(old, new), self.put(new, old)], [("", 2)] * 2)
+        self.assertIn("older than list 7", self.put(old)[0])
+
+    def test_lists_without_numbers_are_ordered_by_their_dates(self) -> None:
+        self.assertEqual(self.put(revocation_list(self.root, [self.two], age_days=1.5)), ("", 1))
+        problem, revoked = self.put(revocation_list(self.root, age_days=3))
+        self.assertEqual(("which is older than a list of" in problem, revoked), (True, 1))
+        self.assertEqual(self.put(revocation_list(self.root, age_days=1.2)), ("", 0))
+
+    def test_new_authority_with_the_same_name_counts_from_the_start(self) -> None:
+        self.put(self.numbered(7, self.two))
+        other = issue("root", None)
+        self.authorities.append(other)
+        self.write(self.one)
+        self.assertEqual(self.put(self.numbered(1, self.two, self.three, issuer=other)), ("", 2))
+        self.assertIn("older than list 7", self.put(self.numbered(6), self.numbered(2, issuer=other))[0])
+
+    def test_renewed_certificate_of_the_authority_does_not_let_an_older_list_in(self) -> None:
+        self.put(self.numbered(7, self.two))
+        self.authorities = [issue("root", None, key=self.root.key)]
+        self.write(self.one)
+        self.assertEqual(self.put(self.numbered(7, self.two)), ("", 1))
+        self.authorities = [issue("root", None, key=self.root.key)]
+        self.write(self.one)
+        self.assertIn("older than list 7", self.put(self.numbered(6))[0])
+
     def test_connections_of_a_revoked_peer_are_aborted_in_batches(self) -> None:
         other, clock = self.peer(self.two), Clock()
         links = [Link(other, self.tls, clock) for _ in range(ABORTS_PER_TURN + 1)]

@@ -56,10 +56,12 @@ def revocation_list(
     revoked: Iterable[Holder] = (),
     extensions: Sequence[x509.ExtensionType] = (),
     encoding: Encoding = Encoding.PEM,
+    *,
+    age_days: float = 2,
 ) -> bytes:
     """Make a certificate revocation list that expired a day ago."""
     builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.certificate.subject)
-    builder = builder.last_update(in_days(-2)).next_update(in_days(-1))
+    builder = builder.last_update(in_days(-age_days)).next_update(in_days(-1))
     for each in revoked:
         entry = x509.RevokedCertificateBuilder().serial_number(each.certificate.serial_number)
         builder = builder.add_revoked_certificate(entry.revocation_date(in_days(-2)).build())
