@@ -107,6 +107,24 @@ class BackupChoiceTests(SynchronousTestCase):
         for third in (damaged, without_terms, pair[0], Directory(9, (1, 5))):
             self.assertEqual(plan_for(*pair, third).intact_majority, [])
 
+    def test_majority_is_not_intact_unless_an_intact_voter_has_every_committed_entry(self) -> None:
+        """The voters look intact, but one of them is on a reverted volume (S-27)."""
+        behind = [Directory(n, (1, 5), commit=5) for n in (1, 2, 3)]
+        damaged = Directory(4, (1, 9), commit=8)
+        damaged.damage(9)
+        for ahead in (damaged.backup(), Directory(9, (1, 8), commit=8).backup()):
+            self.assertEqual(RestorePlan([*(each.backup() for each in behind), ahead]).intact_majority, [])
+        self.assertEqual(plan_for(*behind, damaged, Directory(5, (1, 8), commit=5)).intact_majority, [1, 2, 3, 5])
+
+    def test_majority_is_not_intact_if_only_a_learner_has_every_committed_entry(self) -> None:
+        config = Entry.make(2, 1, EntryKind.CONFIG, replace(voters(1, 2, 3, 4), voters=frozenset({1, 2, 3})).encode())
+        directories = [Directory(n) for n in (2, 3, 4)]
+        for each in directories:
+            each.write(LogWrite(entries=(config,), hard_state=HardState(1, 0, 2)))
+        self.assertEqual(plan_for(*directories).intact_majority, [2, 3, 4])
+        directories[-1].append(3, 5, term=1, commit=5)
+        self.assertEqual(plan_for(*directories).intact_majority, [])
+
 
 class RestoredLogTests(SynchronousTestCase):
     def restore(self, plan: RestorePlan, disk: SimulatedFileSystem, *others: str) -> None:
@@ -161,6 +179,19 @@ class RestoredLogTests(SynchronousTestCase):
         other = Directory(2, (1, 10), (NOW + 70, 11), commit=10)
         state, _ = self.restored(Directory(1, (1, 10), (NOW + 50, 15), commit=15), other)
         self.assertEqual(state.term, NOW + 71)
+
+    def test_new_term_is_above_that_of_an_election_without_entries(self) -> None:
+        other = Directory(2, (1, 3))
+        other.write(LogWrite(hard_state=HardState(NOW + 70, 2, 0)))
+        self.assertEqual(self.restored(Directory(1, (1, 5), commit=5), other)[0].term, NOW + 71)
+
+    def test_new_term_is_above_those_of_entries_that_are_cut_off(self) -> None:
+        backup = Directory(1, (1, 5), (NOW + 70, 8), commit=8).backup()
+        backup.cut_before(6)
+        disk = SimulatedFileSystem()
+        self.restore(RestorePlan([backup]), disk)
+        with log_on(disk, node_id=7) as (_, start):
+            self.assertEqual(start.last, LogId(NOW + 71, 6))
 
     def test_new_term_is_the_time_of_the_backup_if_the_clock_is_before_that(self) -> None:
         directory = Directory(1, (1, 5))
