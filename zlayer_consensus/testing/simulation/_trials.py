@@ -1,7 +1,8 @@
 """Trials: one or two faults in a cluster that has converged, so that their exact consequences can be checked.
 
 While faults overlap, almost any election is justified, and no write has to succeed. A trial shows what must *not*
-happen after a false alarm, how *fast* a failover is, and that a cluster works although its links *stay* bad.
+happen after a false alarm, how *fast* a failover is, and that a cluster works although its links *stay* bad. A volume
+is reverted only in a trial, because any further fault could keep its member from learning what it has lost.
 """
 
 from __future__ import annotations
@@ -29,6 +30,8 @@ _SETTLED = 4
 """Leadership has settled if it lasts so many maximum election timeouts. A leader without progress lasts three."""
 _ATTEMPTS = 5
 """On lossy links, so many writes fit into the time limit. A forwarded write that is lost takes its whole timeout."""
+_GREETING_SECONDS = 1.0 + 2.0 + 4.0
+"""The time for three repetitions of a greeting. No setting shortens it."""
 _HEARTBEAT_BYTES = 170
 _WRITE_BYTES = 16 << 10
 """The size of the entry of ``check_writes``."""
@@ -36,6 +39,11 @@ _WRITE_BYTES = 16 << 10
 
 def _applied(host: Host) -> int:
     return 0 if host.process is None else host.process.internals.applied
+
+
+def _known_committed(host: Host) -> int:
+    core = None if host.process is None else host.process.internals.core
+    return 0 if core is None else core.known_committed.index
 
 
 class Trials:
@@ -51,6 +59,7 @@ class Trials:
             "partial partition": self._partial_partition,
             "wrong MTU": self._wrong_mtu,
             "wrong MTU and a bad disk": self._wrong_mtu_and_bad_disk,
+            "reverted volume": self._reverted_volume,
         }
         self._context = context
         self._config = context.config
@@ -172,14 +181,7 @@ class Trials:
         for one, other in permutations(self._members, 2):
             if one in cut_off or other in cut_off:
                 self._sever(one, other, silent=True)
-        index = _applied(self._settle("on lossy links", forward=True))
-
-        def behind() -> list[int]:
-            return [host.node_id for host in self._members if _applied(host) < index]
-
-        every = self._config.election_timeout_max / 4
-        if not self._timeline.run(self._timeline.now + self._limit, lambda: not behind(), every):
-            raise self._violated(f"nodes {behind()} have not caught up in {self._limit:.3f} s on lossy links")
+        self._catch_up("on lossy links", forward=True)
 
     def _partial_partition(self) -> None:
         """Break random links of a minority, which may include the leader. The others reach each other."""
@@ -235,7 +237,88 @@ class Trials:
                 self._set_links(host, other, max_bytes=1400)
                 self._set_links(other, host, max_bytes=1400)
 
+    # A volume that goes back
+
+    def _reverted_volume(self) -> None:
+        """Let a bare quorum commit entries, kill all members, and revert the volume of one of its voters (S-27).
+
+        That voter and the stale members may then be a majority. They must elect nobody.
+        """
+        leader = self._make_healthy()
+        before = self._leader()
+        stale = self._minority(spare=leader)
+        voters = self._quorums.committed().voters
+        holders = [host for host in self._members if host not in stale and host.node_id in voters]
+        if before is None or len(holders) < 2:
+            return
+
+        victim, witness = self._random.sample(holders, 2)
+        mirrors = self._checker.mirrors
+        volume = victim.files.crash("none")
+        mirror = mirrors[victim.node_id].copy()
+        for host in stale:
+            host.kill()
+        last_shared = mirrors[leader.node_id].latest.last
+
+        for _ in range(2):  # a commit index reaches the disk with the next entry
+            self._commit(leader, before)
+        known = mirrors[witness.node_id].durable.state.commit
+        if known <= last_shared or self._leader() != before:
+            return  # nothing guards entries of whose commit nobody knows, or a forgotten vote
+
+        self._begin("reverted volume", f"of node {victim.node_id}; nodes {[host.node_id for host in stale]} are stale")
+        for host in self._members:
+            host.kill()
+        victim.files = volume
+        self._checker.reverted(victim.node_id, mirror)
+
+        self._meet(victim, witness, known)
+        witness.kill()
+        for host in stale:
+            host.start()
+        self._wait(_SETTLED * self._config.election_timeout_max)  # the checker sees a leader that lacks an entry
+
+        for host in self._members:
+            host.start()
+        self._catch_up(f"after the volume of node {victim.node_id} was reverted")
+
+    def _meet(self, victim: Host, witness: Host, index: int) -> None:
+        """Start a member that knows an entry as committed, and wait until one with a reverted volume knows that, too.
+
+        :raises Violation: ``liveness``.
+        """
+        checker = self._checker
+
+        def is_informed() -> bool:
+            if self._leader() is not None:  # with only some of the entries, it could rightly be elected
+                return checker.mirrors[victim.node_id].durable.last >= len(checker.committed)
+            return _known_committed(victim) >= index
+
+        limit = self._limit + _GREETING_SECONDS
+        end = self._timeline.now + limit
+        every = self._config.election_timeout_min / 10
+        witness.start()
+        self._timeline.run(end, lambda: _known_committed(witness) >= index, every)
+        victim.start()
+        if not self._timeline.run(end, is_informed, every):
+            text = f"node {victim.node_id} has not learned in {limit:.3f} s that entry {index} is committed"
+            raise self._violated(text)
+
     # Checking
+
+    def _catch_up(self, situation: str, *, forward: bool = False) -> None:
+        """Wait until leadership has settled, and all members have applied what the leader has.
+
+        :raises Violation: ``liveness``.
+        """
+        index = _applied(self._settle(situation, forward=forward))
+
+        def behind() -> list[int]:
+            return [host.node_id for host in self._members if _applied(host) < index]
+
+        every = self._config.election_timeout_max / 4
+        if not self._timeline.run(self._timeline.now + self._limit, lambda: not behind(), every):
+            raise self._violated(f"nodes {behind()} have not caught up in {self._limit:.3f} s {situation}")
 
     def _settle(self, situation: str, *, timeouts: int = _SETTLED, forward: bool = False) -> Host:
         """Wait for a leader that commits a large entry, stays for some time, and commits another one; return it.

@@ -132,6 +132,11 @@ class Checker:
         self._taken.pop(node_id, None)
         self.mirrors[node_id] = Mirror()
 
+    def reverted(self, node_id: int, mirror: Mirror) -> None:
+        """Record that the disk of a node that is down has gone back to an earlier log."""
+        self._taken.pop(node_id, None)
+        self.mirrors[node_id] = mirror
+
     def started(self, node_id: int) -> None:
         """Record that a process has started."""
         self._observed[node_id] = _Observed()

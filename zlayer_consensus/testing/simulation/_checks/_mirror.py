@@ -86,6 +86,14 @@ class Mirror:
         self.pending: list[LogWrite] = []
         """The writes that were not acknowledged yet."""
 
+    def copy(self) -> Mirror:
+        """Return a copy, as for a snapshot of the disk."""
+        other = Mirror()
+        other.durable = self.durable.copy()
+        other.latest = self.latest.copy()
+        other.pending = self.pending[:]
+        return other
+
     def written(self, write: LogWrite) -> None:
         """Record that a write was submitted."""
         self.pending.append(write)
