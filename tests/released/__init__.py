@@ -9,5 +9,5 @@ Each version has a folder, and in it one for each kind of application:
 
 ``taken-over`` has directories on which that version has continued or restored the data of a still older one. In
 ``raised``, 0.9.0 has done so. A folder that ends with ``-first`` has an earlier recording of its version, and ``early``
-has the data of three commits before 0.1.0.
+has the data of three commits before 0.1.0. ``leases`` has what the commands for leases do; see ``_leases.py``.
 """
