@@ -13,12 +13,10 @@ from typing import Any, Final
 
 import msgspec
 
+from .._values import field_names_in, has_excluded, has_loaded_pydantic, is_class_type, is_model, unsaved_attributes
 from ..errors import HAS_EXCLUDED, DomainError
 from .cbor import FEW_ITEMS
-from .exclusions import has_excluded
-from .models import has_loaded_pydantic, is_model, unsaved_attributes
 from .plain import CONTAINERS
-from .typed import field_names, is_class_type
 
 _MAX_VALUES: Final = 4 * FEW_ITEMS
 """A refusal with more values is marked without a further search. That is more than can be sent."""
@@ -57,10 +55,10 @@ def holds_excluded(error: DomainError, *, in_any_object: bool) -> bool:
             continue
         seen.add(id(value))
 
-        kind = type(value)
-        if is_class_type(kind):
-            fields = {name: getattr(value, name, None) for name in field_names(kind)}
-            if has_excluded(kind, fields):
+        names = field_names_in(value)
+        if names:
+            fields = {name: getattr(value, name, None) for name in names}
+            if has_excluded(type(value), fields):
                 return True
             values += fields.values()
         values += _other_parts(value, in_any_object)

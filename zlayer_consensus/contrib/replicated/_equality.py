@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import dataclasses
 import datetime as dt
 from collections import Counter
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any, Final
-
-import attrs
 
 from ..._encoding.plain import CONTAINERS, MAPPINGS, Walk, dumps, real, wrap
 from ..._encoding.times import standard_time
 from ..._encoding.typed import ANY, Container, FixedTuple, Form, Optional, Record, Union
+from ..._values import fields_of
 
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MICROSECOND: Final = dt.timedelta(microseconds=1)
@@ -55,12 +54,9 @@ def _normal_fields(form: Record, value: Any) -> dict[str, Any]:
     return found
 
 
-def _fields_not_compared(kind: type) -> set[str]:
-    if dataclasses.is_dataclass(kind):
-        return {each.name for each in dataclasses.fields(kind) if not each.compare}
-    if attrs.has(kind):
-        return {each.name for each in attrs.fields(kind) if not each.eq}
-    return set()
+@lru_cache(1024)
+def _fields_not_compared(kind: type) -> frozenset[str]:
+    return frozenset(each.name for each in fields_of(kind) if not each.is_compared)
 
 
 def _normal_items(form: Form, value: Any) -> list[Any]:

@@ -8,8 +8,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any
 
+from ._pydantic import is_field_info, is_model
 from .annotations import hints_of_fields
-from .models import is_field_info, is_model
 
 
 def is_excluded(kind: Any, name: str, value: Any) -> bool:
