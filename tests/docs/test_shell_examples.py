@@ -151,6 +151,35 @@ class DocumentedCommandTests(PagesTestCase):
         }
         self.follow("undo", before=f"{CLUSTER}{mistake}", meanwhile=meanwhile)
 
+    def test_later_commands_with_nested_classes_enums_bytes_and_unions_are_proposed_again_after_an_undo(self) -> None:
+        """The reader's application has further commands here. In the end, only the wrong write is missing."""
+        orders = CLUSTER.replace(
+            f"cp {ROOT}/examples/toolkit/stock_v2.py .", f"cp {ROOT}/tests/kits/applications/orders.py stock_v2.py"
+        )
+        mistake = """
+            export ZCONSENSUS_CONFIG=cluster/node-1/node.toml
+            zconsensus propose Add '{"item": "apple", "count": 7}'
+            zconsensus propose Resize '{"size": "s"}'
+            zconsensus propose Add '{"item": "apple", "count": -7}'
+            zconsensus propose Add '{"item": "pear", "count": 2}'
+            zconsensus propose Add '{"item": "apple", "count": -1}' || true  # it is refused, and would succeed later
+            zconsensus propose Order '{"lines": [{"item": "fig", "size": "l"}], "payment": {"Card": {"token": "/wA="}}}'
+            zconsensus propose Order '{"lines": [], "payment": {"Cash": {"amount": "1.10"}}, "within": "PT1H"}'
+            zconsensus propose Resize '{"size": "l"}'
+            replay() { zconsensus log replay "$@" --application stock_v2:application; }
+            until [[ $(replay /var/lib/zconsensus --from 1) =~ "Resize(size=<Size.LARGE" ]]; do sleep 0.1; done
+            replay /var/lib/zconsensus --state | sed "s/'apple'] = 0/'apple'] = 7/" >expected
+            unset ZCONSENSUS_CONFIG
+        """
+        index = "replay rescue/log.backup | awk '/=-7/ && !seen++ {print $1}'"
+        meanwhile = {
+            "zconsensus log replay rescue/log.backup --application stock_v2:application \\": f"wrong=$({index})",
+            "zconsensus status --wait": "start_nodes cluster",
+        }
+        compare = "zconsensus backup new.backup; replay new.backup --state | diff expected -; grep token expected"
+        printed = self.follow("undo", before=f"{orders}{mistake}", meanwhile=meanwhile, after=compare)
+        self.assertIn("state.others[1].payment.token = b'\\xff\\x00'", printed)
+
     def test_http_requests_get_the_documented_responses(self) -> None:
         # The history is empty until the node has taken its first sample.
         sampled = """

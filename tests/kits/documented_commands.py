@@ -93,11 +93,14 @@ def script(before: str, typed: Sequence[tuple[str, str]], meanwhile: Mapping[str
 class PagesTestCase(SynchronousTestCase):
     """Each test runs the commands of some pages, one page after the other, on the same machine."""
 
-    def follow(self, *pages: str | Path, before: str = "", meanwhile: Mapping[str, str] | None = None) -> None:
+    def follow(
+        self, *pages: str | Path, before: str = "", meanwhile: Mapping[str, str] | None = None, after: str = ""
+    ) -> str:
         """Run the commands of pages, and compare their output with what the pages show.
 
         :param before: setup commands.
         :param meanwhile: maps the prefix of a command to commands that run just before it.
+        :param after: commands that run at the end, and must not fail. What they print is returned.
         """
         machines = Machines()
         self.addCleanup(machines.close)
@@ -105,7 +108,7 @@ class PagesTestCase(SynchronousTestCase):
         assert_events_happen(meanwhile or {}, typed)
         asked = re.compile(r"(\[y/N\]|confirm): (.+)")
         answers = [f"{answer}\n" for _, shown in typed for _, answer in asked.findall(shown)]
-        output_of_all = machines.type(script(before, typed, meanwhile or {}), "".join(answers))
+        output_of_all = machines.type(f"{script(before, typed, meanwhile or {})}\n{after}", "".join(answers))
         printed = output_of_all.replace(VERSION, RELEASE).split("\0")
         problems = []
         for (command, shown), output in zip([(before, ""), *typed], printed, strict=False):
@@ -115,6 +118,8 @@ class PagesTestCase(SynchronousTestCase):
                 problems.append(f"$ {command}prints\n{output}\nand the page has\n{shown}\n")
         self.assertFalse(problems, "".join(problems))
         self.assertEqual(len(printed), len(typed) + 2, printed[-1])
+        self.assertNotIn(FAILED, printed[-1] if after else "")
+        return printed[-1]
 
     def paste(self, page: str, files: Mapping[str, str], meanwhile: Mapping[str, str], after: str = "") -> str:
         """Save files, and run the commands of a page without any further wait or retry; return what they print.
