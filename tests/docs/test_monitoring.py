@@ -34,6 +34,7 @@ CASES: Final[dict[str, tuple[dict[str, str], int, int]]] = {
         }, 16, 18,
     ),
     "ZconsensusNoLeader": ({"etcd_server_has_leader": "1x8 0x40"}, 3, 4),
+    "ZconsensusMemberNotReady": ({"zconsensus_ready": "1x8 0x40", 'zconsensus_ready{other="member"}': "1x99"}, 6, 8),
     "ZconsensusManyLeaderChanges": ({"etcd_server_leader_changes_seen_total": "0+0.25x99"}, 3, 8),
     "ZconsensusMemberLags": ({"zconsensus_peer_lag_entries": "0x8 9000+100x99"}, 7, 12),
     "ZconsensusMemberExcluded": ({'zconsensus_problem{kind="peer_lost_entries"}': "_x9 1x40"}, 6, 8),
@@ -138,6 +139,11 @@ class AlertRuleTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_alert_fires_when_all_targets_are_gone(self) -> None:
         self.assert_firing({"up": "1x10 stale", "zconsensus_ready": "1x10 stale"}, 40, "ZconsensusNoQuorum")
+
+    @pytest.mark.slow
+    def test_lost_quorum_fires_no_alert_for_each_member_that_is_not_ready(self) -> None:
+        members = {"zconsensus_ready": "0x40", 'zconsensus_ready{other="member"}': "0x40"}
+        self.assert_firing(members, 30, "ZconsensusNoQuorum")
 
     @pytest.mark.slow
     def test_one_disk_fires_one_alert(self) -> None:
