@@ -15,6 +15,7 @@ from click.testing import Result
 import zlayer_consensus as zc
 from tests import DOCS
 from tests.kits.applications import library
+from tests.kits.applications.excluded import KEY
 from tests.kits.applications.library import Lend, Return
 from tests.kits.cli import flip, records, segments
 from tests.kits.simulated_nodes.node_cluster import problems_of
@@ -80,6 +81,16 @@ class OutcomeTests(ReplayTestCase):
         self.assertEqual(found["refusal"], {"reason": "Closed", "message": "Closed: until=9", "details": {"until": 9}})
         page = (DOCS / "reference" / "log-tool.rst").read_text(encoding="utf-8")
         self.assertEqual([key for key in found if f"``{key}``" not in page], [])
+
+    def test_refusal_with_an_excluded_field_is_printed_whole_and_without_its_mark(self) -> None:
+        def refuse(_context: object) -> None:
+            raise zc.DomainError("taken", "no", {"key": KEY})
+
+        self.start()
+        library.CALLS.append(refuse)
+        self.cluster.error(self.node.propose(Return("Emma")), zc.DomainError)
+        [found] = self.outcomes()
+        self.assertEqual(found["refusal"]["details"], {"key": {"door": "front", "cut": "secret"}})
 
     def test_what_apply_prints_is_repeated_but_does_not_get_into_the_output(self) -> None:
         self.start()

@@ -108,8 +108,8 @@ class OutcomeLines:
         if outcome == "applied":
             fields["result"] = _as_json(value)
         elif isinstance(value, DomainError):
-            reason, message, details = parts_of(value)
-            fields["refusal"] = {"reason": reason, "message": message, "details": _as_json(details)}
+            sent = DomainError(*parts_of(value))
+            fields["refusal"] = {"reason": sent.reason, "message": sent.message, "details": _as_json(sent.details)}
         elif value is not None:
             fields["error"] = value.code
         return fields

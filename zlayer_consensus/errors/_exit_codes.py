@@ -1,4 +1,4 @@
-"""The exit codes of the node and of the commands. Their public home is ``errors``."""
+"""The exit codes of the node and of the commands."""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """All errors of this package, each with the exit code of a command that it stops.
 
+- ``_exit_codes``: those codes.
+- ``_frozen``: lets a refusal of a frozen class pass a context manager.
+
 To add an error:
 
 1. Add its class to its family in this file, with a ``code``. :class:`ConsensusError` explains what else it may have to
@@ -19,10 +22,10 @@ from collections.abc import Sequence
 from functools import wraps
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
+from .._values import field_names_in
+from .._values.sizes import bounded_str, short_str
 from ._exit_codes import ExitCode
-from ._frozen_errors import thaw
-from ._refusal_fields import fields_of, listed_fields
-from ._value_sizes import bounded_str
+from ._frozen import thaw as thaw
 
 NO_CLUSTER_YET: Final = "none yet"
 """What a node without a cluster expects in a :class:`ClusterMismatch`."""
@@ -303,7 +306,7 @@ class DomainError(RejectedError):
         if isinstance(details, dict) and HAS_EXCLUDED in details:
             vars(self)[HAS_EXCLUDED] = True
             details = {key: value for key, value in details.items() if key != HAS_EXCLUDED}
-        if details or fields_of(self) is None:
+        if details or field_names_in(self) is None:
             self.details = details or {}
 
     if not TYPE_CHECKING:  # a type checker would take any misspelled field for an attribute, and any argument
@@ -319,12 +322,12 @@ class DomainError(RejectedError):
             if name == "reason":
                 return type(self).__name__
             if name == "message":
-                has_only_arguments = self.args and fields_of(self) is None
+                has_only_arguments = self.args and field_names_in(self) is None
                 if has_only_arguments or _has_own_text(self):
                     return bounded_str(self)
-                return listed_fields(self)
+                return _listed_fields(self)
             if name == "details":
-                return {each: getattr(self, each) for each in fields_of(self) or () if each != "message"}
+                return {each: getattr(self, each) for each in field_names_in(self) or () if each != "message"}
             return super().__getattribute__(name)  # raises the usual error
 
     def __str__(self) -> str:
@@ -335,6 +338,12 @@ class DomainError(RejectedError):
     def attributes(self) -> dict[str, Any]:
         """Return the reason, the message and the details."""
         return {"reason": self.reason, "message": self.message, "details": self.details}
+
+
+def _listed_fields(error: DomainError) -> str:
+    """Return the message of a refusal that has only its fields."""
+    listed = ", ".join(f"{name}={short_str(getattr(error, name))}" for name in field_names_in(error) or ())
+    return f"{type(error).__name__}: {listed}" if listed else ""
 
 
 def _has_own_text(error: DomainError) -> bool:
