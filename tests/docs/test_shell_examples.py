@@ -154,7 +154,8 @@ class DocumentedCommandTests(PagesTestCase):
     def test_later_commands_with_nested_classes_enums_bytes_and_unions_are_proposed_again_after_an_undo(self) -> None:
         """The reader's application has further commands here. In the end, only the wrong write is missing."""
         orders = CLUSTER.replace(
-            f"cp {ROOT}/examples/toolkit/stock_v2.py .", f"cp {ROOT}/tests/kits/applications/orders.py stock_v2.py"
+            f"cp {ROOT}/examples/toolkit/stock_v2.py .",
+            f"cp {ROOT}/tests/kits/applications/stock_orders.py stock_v2.py",
         )
         mistake = """
             export ZCONSENSUS_CONFIG=cluster/node-1/node.toml

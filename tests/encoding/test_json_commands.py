@@ -16,7 +16,7 @@ import attrs
 from pydantic import BaseModel, Field, field_validator
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests.kits.applications.orders import Card, Cash, Line, Size
+from tests.kits.applications.stock_orders import Card, Cash, Line, Size
 from zlayer_consensus import declare_raft_types
 from zlayer_consensus._encoding.json import EXACT_NUMBERS, parse_json
 from zlayer_consensus._encoding.json_commands import JsonCommands, NoJson

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import zlayer_consensus as zc
-from tests.kits.applications import library, orders
+from tests.kits.applications import library, stock_orders
 from tests.kits.simulated_nodes.real_files import LibraryTestCase, release
 
 plain = zc.Application(
@@ -51,9 +51,9 @@ class LineTests(LibraryTestCase):
         self.cluster.until(lambda: self.node.metrics().cluster_version == 2)
 
     def test_command_has_its_name_and_body_beside_its_payload(self) -> None:
-        self.start(orders.application)
-        self.propose(orders.Resize(orders.Size.LARGE), orders.Audit())
-        resize, audit = self.objects(f"{orders.__name__}:application")
+        self.start(stock_orders.application)
+        self.propose(stock_orders.Resize(stock_orders.Size.LARGE), stock_orders.Audit())
+        resize, audit = self.objects(f"{stock_orders.__name__}:application")
 
         self.assertEqual((resize["name"], resize["body"]), ("Resize", {"size": "l"}))
         self.assertEqual(resize["payload"], {"type": "Resize", "size": "LARGE"})
