@@ -108,3 +108,12 @@ class RestartTests(UpgradeTestCase):
         self.cluster.until(lambda: self.leader.metrics().cluster_version == 2)
         digest: Any = node.metrics().digest
         self.assertGreater(digest.index, digest.started_after)
+
+
+class SingleMemberTests(UpgradeTestCase):
+    def test_rise_does_not_wait_for_the_offers_of_other_members(self) -> None:
+        old = Application(lambda: FunctionStateMachine({}, apply), name="single")
+        self.install(old)
+        self.cluster.result(self.cluster.bootstrap(1).propose(["set", "a", 1]))
+        node = self.replace(1, old.replace(version=2))
+        self.cluster.until(lambda: node.metrics().applied_version == 2, seconds=1)
