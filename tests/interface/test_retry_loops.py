@@ -13,6 +13,7 @@ import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
 from tests.kits.simulated_nodes.node_cluster import parts
 from zlayer_consensus.errors import (
+    DeadlineExceeded,
     NodeNotStarted,
     NotLeader,
     OutOfSpace,
@@ -137,6 +138,12 @@ def test_loop_on_full_disks(cluster: Cluster, monkeypatch: pytest.MonkeyPatch, h
         cluster.wait(node.propose(1))
     fill_disks(cluster, monkeypatch)
     assert_time_passes(cluster, lambda: node.propose(1), OutOfSpace)
+
+
+def test_loop_that_tests_a_condition_once() -> None:
+    with Cluster(NUMBERS, size=1) as cluster:
+        node = leader_of(cluster)
+        assert_time_passes(cluster, lambda: node.wait_until(Length(), timeout=0), DeadlineExceeded)
 
 
 def test_loop_at_an_overloaded_node_lets_the_other_calls_end() -> None:
