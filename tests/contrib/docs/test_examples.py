@@ -20,7 +20,7 @@ from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from zlayer_consensus.storage import MemStateMachine
 from zlayer_consensus.testing import Cluster
 
-Schedule = example("scheduler").Schedule
+Schedule = example("containers").Schedule
 
 
 def load(name: str) -> Any:
@@ -72,7 +72,7 @@ class Machine:
         self._cluster = cluster
         self.callLater = cluster.clock.callLater
         self.containers: list[Container] = []
-        program = load("scheduler")
+        program = load("containers")
         clock = SimpleNamespace(clock_gettime=lambda _: cluster.clock.seconds(), CLOCK_BOOTTIME=None)
         program.reactor, program.time, program.Schedule = self, clock, Schedule
         node.while_leader(program.application.while_leader)

@@ -62,9 +62,9 @@ def test_seat_that_was_held_under_a_killed_leader_is_released_unless_it_was_boug
 def test_scheduler_moves_the_container_of_a_killed_machine_and_runs_it_only_once(
     deployment: Deployment, tmp_path: Path
 ) -> None:
-    schedule, starts = example("scheduler").Schedule, tmp_path / "starts"
+    schedule, starts = example("containers").Schedule, tmp_path / "starts"
     starts.touch()
-    deployment.nodes = [deployment.run("scheduler.py", n) for n in (1, 2, 3)]
+    deployment.nodes = [deployment.run("containers.py", n) for n in (1, 2, 3)]
     with client_of(deployment, schedule) as client:
         client.propose(schedule.run("web", [sys.executable, "-c", CONTAINER]))
         wait_for(starts.read_text)

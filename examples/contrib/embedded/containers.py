@@ -163,4 +163,4 @@ application = zc.Application(Schedule, resource=pages, main=main, while_leader=a
 
 if __name__ == "__main__":
     members = [zc.InitialMember(n, f"127.0.0.1:{7000 + n}", f"127.0.0.1:{8000 + n}") for n in (1, 2, 3)]
-    zc.run(int(sys.argv[1]), members, f"scheduler{sys.argv[1]}", application)
+    zc.run(int(sys.argv[1]), members, f"containers{sys.argv[1]}", application)
