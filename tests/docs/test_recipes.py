@@ -49,27 +49,27 @@ class GuardTests(SynchronousTestCase):
 
 
 class TimerTests(SynchronousTestCase):
-    def test_worker_expires_after_its_last_renewal_also_under_another_leader(self) -> None:
-        workers = example("workers")
-        cluster = self.enterContext(Cluster(workers.application))
-        cluster.propose(workers.Renew("anna", 30))
-        cluster.propose(workers.Renew("bert", 30))
+    def test_seat_expires_after_its_last_reservation_also_under_another_leader(self) -> None:
+        reservations = example("reservations")
+        cluster = self.enterContext(Cluster(reservations.application))
+        cluster.propose(reservations.Reserve("A1", 30))
+        cluster.propose(reservations.Reserve("B2", 30))
         cluster.skip(20)
-        cluster.propose(workers.Renew("anna", 30))
+        cluster.propose(reservations.Reserve("A1", 30))
 
         cluster.snapshot()
         cluster.crash(cluster.wait_for_leader())
         changes: list[Any] = []
         cluster.node(cluster.wait_for_leader()).on_state_change(changes.append)
-        self.assertEqual(cluster.read_state(lambda state: set(state.deadlines)), {"anna", "bert"})
+        self.assertEqual(cluster.read_state(lambda state: set(state.deadlines)), {"A1", "B2"})
 
         cluster.skip(20)
-        self.assertEqual(cluster.read_state(lambda state: set(state.deadlines)), {"anna"})
+        self.assertEqual(cluster.read_state(lambda state: set(state.deadlines)), {"A1"})
 
         cluster.skip(20)
-        self.assertEqual(cluster.read_state(lambda state: state), workers.Workers())
-        expired = [worker for change in changes if isinstance(change, TimerFired) for worker in change.result]
-        self.assertEqual(expired, ["bert", "anna"])
+        self.assertEqual(cluster.read_state(lambda state: state), reservations.Reservations())
+        expired = [seat for change in changes if isinstance(change, TimerFired) for seat in change.result]
+        self.assertEqual(expired, ["B2", "A1"])
 
 
 class CatalogTests(SynchronousTestCase):

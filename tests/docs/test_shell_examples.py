@@ -214,6 +214,14 @@ class DocumentedCommandTests(PagesTestCase):
         """
         self.follow("clients", before=before)
 
+    def test_scheduler_runs_jobs_with_the_documented_commands(self) -> None:
+        before = f"trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/*.py ."
+        meanwhile = {
+            "zconsensus query Running": "until [[ $(zconsensus query Running) =~ sleep ]]; do sleep 0.2; done",
+            "zconsensus query History": "until [[ $(zconsensus query History) =~ exit_code ]]; do sleep 0.2; done",
+        }
+        self.follow("scheduler", before=before, meanwhile=meanwhile)
+
     def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
         text = PAGES["README"].read_text(encoding="utf-8")
         files = dict(re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text))
