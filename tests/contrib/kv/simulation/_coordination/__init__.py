@@ -1,7 +1,7 @@
 """Simulates the key-value store with further clients, which use its leases, watches and locks.
 
 - ``_scenario``: decides which runs have these clients.
-- ``_coordination``, ``_client``, ``_gateway``, ``_http``: the clients, and their ways to the nodes.
+- ``_coordination``, ``_client``, ``_gateway``: the clients, and their ways to the nodes.
 - ``_reference``, ``_locks``, ``_watches``: the model, and the checks against it.
 """
 

@@ -10,6 +10,7 @@ from random import Random
 
 from twisted.internet.task import deferLater
 
+from tests.kits.simulated_nodes.client_links import Link, Sites
 from zlayer_consensus.contrib.kv import TYPES, Command, Grant, KeepAlive, KeyValueClient, LeaseResult, Result, encode
 from zlayer_consensus.errors import ConsensusError, DomainError
 from zlayer_consensus.testing.simulation._base._context import Context
@@ -17,7 +18,6 @@ from zlayer_consensus.testing.simulation._base._time import ProcessClock
 from zlayer_consensus.testing.simulation._checks._checker import Checker
 
 from ._gateway import Gateway
-from ._http import Link, Sites
 from ._reference import Reference
 
 
@@ -30,7 +30,7 @@ class SimulatedClient(KeyValueClient):
         addresses = sites.addresses()
         random.shuffle(addresses)
         timeout = gateway.context.config.election_timeout_min * random.choice((4.5, 12.0))
-        super().__init__(clock, addresses, timeout=timeout, agent=Link(gateway, sites, clock, random).agent())
+        super().__init__(clock, addresses, timeout=timeout, agent=Link(gateway.context, sites, clock, random).agent())
         self._gateway = gateway
         self._reference = reference
         gateway.working.registrations = sys.maxsize  # the client does not tell

@@ -10,7 +10,9 @@ from typing import Any
 
 from twisted.internet.defer import Deferred
 
+from tests.kits.simulated_nodes.client_links import Sites
 from zlayer_consensus.contrib.kv import (
+    APPLICATION,
     MIN_TTL,
     TYPES,
     Command,
@@ -34,7 +36,6 @@ from zlayer_consensus.testing.simulation._machines._working_time import WorkingT
 
 from ._client import SimulatedClient, write_and_read
 from ._gateway import Connection, Gateway
-from ._http import Sites
 from ._locks import Locks
 from ._reference import Reference
 from ._watches import NodeWatch, follow
@@ -63,7 +64,7 @@ class Coordination:
         self._random = Random(f"{context.plan.seed} coordination")
         self._unit = context.config.election_timeout_min
         self._gateway = gateway = Gateway(context, cluster, ledger, working)
-        self._sites = Sites(gateway)
+        self._sites = Sites(context, cluster, APPLICATION)
         self._reference = Reference(checker, gateway.real_time.seconds)
         self._connection = Connection(gateway, self._reference, gateway.new_clock(), self._random)
         self._locks = Locks(context, self._reference, checker)

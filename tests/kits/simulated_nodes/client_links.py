@@ -1,4 +1,4 @@
-"""The nodes' real interfaces for clients, and connections to them that break and stall."""
+"""For the simulator's further clients: the nodes' real interfaces, and connections to them that break and stall."""
 
 from __future__ import annotations
 
@@ -14,20 +14,22 @@ from twisted.web.iweb import IAgent, IAgentEndpointFactory
 from zope.interface import implementer
 
 from zlayer_consensus._http import LimitedSite
-from zlayer_consensus.contrib.kv import APPLICATION
+from zlayer_consensus.node import Application
 from zlayer_consensus.testing._connections import Medium, Socket
 from zlayer_consensus.testing._sites import CLIENT, Endpoint, HttpSocket, client_site
+from zlayer_consensus.testing.simulation._base._context import Context
 from zlayer_consensus.testing.simulation._base._time import ProcessClock
+from zlayer_consensus.testing.simulation._machines._cluster import SimulatedCluster
 from zlayer_consensus.testing.simulation._machines._host import Process
-
-from ._gateway import Gateway
 
 
 class Sites:
     """The site of each node's process."""
 
-    def __init__(self, gateway: Gateway) -> None:
-        self._gateway = gateway
+    def __init__(self, context: Context, cluster: SimulatedCluster, application: Application) -> None:
+        self._context = context
+        self._cluster = cluster
+        self._application = application
         self._sites: dict[Process, LimitedSite] = {}
         self.accepted: list[Socket] = []
         """The nodes' ends of all connections."""
@@ -39,17 +41,17 @@ class Sites:
 
     def addresses(self) -> list[str]:
         """Return the addresses of the machines that there are now, and of the next two."""
-        return [f"10.0.0.{number}:8000" for number in range(1, len(self._gateway.cluster.hosts) + 3)]
+        return [f"10.0.0.{number}:8000" for number in range(1, len(self._cluster.hosts) + 3)]
 
     def find(self, host: bytes) -> Process | None:
         """Return the process that runs at an address. A machine that replaces another takes over its address."""
-        number, hosts = int(host.rpartition(b".")[2]), self._gateway.cluster.hosts.values()
+        number, hosts = int(host.rpartition(b".")[2]), self._cluster.hosts.values()
         return next((each.process for each in hosts if each.configured_id == number and each.process), None)
 
     def site(self, process: Process) -> LimitedSite:
         """Return the site of a node. Call this inside its process."""
         if process not in self._sites:
-            self._sites[process] = client_site(process.node, APPLICATION, self._gateway.context.config, process.clock)
+            self._sites[process] = client_site(process.node, self._application, self._context.config, process.clock)
         return self._sites[process]
 
 
@@ -60,9 +62,8 @@ class Link:
     :param clock: the clock of the client's process.
     """
 
-    def __init__(self, gateway: Gateway, sites: Sites, clock: ProcessClock, random: Random) -> None:
-        self._gateway = gateway
-        self._context = context = gateway.context
+    def __init__(self, context: Context, sites: Sites, clock: ProcessClock, random: Random) -> None:
+        self._context = context
         self._sites = sites
         self._clock = clock
         self._random = random
