@@ -13,7 +13,7 @@ The machinery serves any workload:
 
 The workload of this package is a state machine:
 
-* ``_machine`` is a bank with timers, versions and migrations.
+* ``_machine`` is a bank with timers, leases, versions and migrations.
 * ``_workload`` runs it, ``_activities`` has its traffic and deploys, and ``_machine_checks`` its further promises.
 
 Its ``apply`` takes no simulated time. A slow one blocks every member, and nothing is promised for that. So its capacity

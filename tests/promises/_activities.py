@@ -5,12 +5,15 @@ from __future__ import annotations
 from random import Random
 from typing import Final, NamedTuple, Self
 
-from twisted.internet.defer import gatherResults
+from twisted.internet.defer import CancelledError, gatherResults
+from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
+from zlayer_consensus.errors import NodeStopped
 
 from ._bank import Release
 from ._cluster import Cluster
+from ._history import LostLease
 from ._machine import version_of
 from ._operations import ROLLOUT_SECONDS, restart
 from ._traffic import ROUTES, Caller, draw_timeout, spread
@@ -82,6 +85,41 @@ class Timers(NamedTuple):
         for _ in range(self.calls):
             _ = caller.call(caller.choose(), "order", 0, "timer", self.after, timeout=60)
             await caller.cluster.sleep(self.interval)
+
+
+class Holder(NamedTuple):
+    """A program holds a lease for so many seconds, or until it ends."""
+
+    route: str
+    ttl: float
+    seconds: float
+
+    @classmethod
+    def draw(cls, random: Random) -> Self:
+        route = random.choice(("leader", "follower", "client", "pinned client"))
+        return cls(route, random.choice((10, 10, 30)), spread(random, 10, 90))
+
+    async def run(self, caller: Caller) -> None:
+        cluster = caller.cluster
+        at = caller.choose(self.route)
+        if (program := caller.program(at)) is None:
+            return
+        target, has_ended = program
+
+        async def work(lease: zc.Lease) -> None:
+            try:
+                while True:
+                    relied_until = cluster.now + lease.remaining
+                    await deferLater(target.clock, 0.5)
+            except CancelledError:
+                if not lease.alive and not has_ended():
+                    cluster.history.lost_leases.append(LostLease(cluster.now, at, self.ttl, relied_until))
+                raise
+
+        holding = zc.while_leased(target, work, ttl=self.ttl)
+        _ = holding.addErrback(lambda failure: failure.trap(CancelledError, NodeStopped))
+        await cluster.until(has_ended, self.seconds)
+        holding.cancel()
 
 
 class Rollout(NamedTuple):

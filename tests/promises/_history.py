@@ -82,6 +82,15 @@ class LiveQuery:
     error: str = ""
 
 
+class LostLease(NamedTuple):
+    """The loss of a lease, and the time until which its holder had relied on it."""
+
+    time: float
+    at: int
+    ttl: float
+    relied_until: float
+
+
 class Violation(NamedTuple):
     """A broken promise. ``kind`` is the same whenever it is broken in the same way."""
 
@@ -116,6 +125,7 @@ class History:
     start_times: dict[int, list[float]] = attrs.Factory(dict)
     floods: list[list[Call]] = attrs.Factory(list)
     live_queries: list[LiveQuery] = attrs.Factory(list)
+    lost_leases: list[LostLease] = attrs.Factory(list)
     problems: list[tuple[float, set[str]]] = attrs.Factory(list)
     statements: dict[int, tuple[int, list[int]]] = attrs.Factory(dict)
     violations: list[Violation] = attrs.Factory(list)

@@ -63,6 +63,7 @@ class Journal:
     balances: dict[int, int] = field(default_factory=dict)
     timers: list[Timer] = field(default_factory=list)
     versions: dict[int, int] = field(default_factory=dict)
+    leases: dict[zc.LeaseId, int] = field(default_factory=dict)
 
     def add(self, id: int, account: int) -> None:
         self.payments.append((id, account))
@@ -82,6 +83,7 @@ class Accounts:
     payments: dict[int, list[int]] = field(default_factory=dict)
     timers: list[Timer] = field(default_factory=list)
     versions: dict[int, int] = field(default_factory=dict)
+    leases: dict[zc.LeaseId, int] = field(default_factory=dict)
 
     def add(self, id: int, account: int) -> None:
         self.payments.setdefault(account, []).append(id)
@@ -153,8 +155,8 @@ def on_timer(release: Release, state: State, context: zc.ApplyContext) -> None:
 
 
 _TYPES: Final = zc.declare_raft_types(
-    Pay | PayMany | Order,
-    client_commands=Pay | PayMany | Order,
+    Pay | PayMany | Order | zc.LeaseCommand,
+    client_commands=Pay | PayMany | Order | zc.LeaseCommand,
     client_queries=Balance | Statement,
     refusals=AccountClosed,
 )
@@ -171,8 +173,9 @@ def bank(release: Release, previous: zc.Application[Any, Any, Any] | None) -> zc
     """
     state = Accounts() if release.moves % 2 else Journal()
     timers: dict[str, Any] = {"next_timer": next_timer, "on_timer": partial(on_timer, release)}
+    leases: dict[str, Any] = {"leases": lambda state: state.leases, "on_lease_end": lambda state, lease, context: None}
     return zc.Application(
-        lambda: zc.FunctionStateMachine(state, partial(apply, release), **timers),
+        lambda: zc.FunctionStateMachine(state, partial(apply, release), **timers, **leases),
         name="bank",
         types=_TYPES,
         query=partial(query, release),

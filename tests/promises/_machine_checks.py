@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from . import _checks as shared
 from ._activities import CAPACITY
 from ._checks import ANSWERS, Balances, is_excused, is_refused, meets, subject
-from ._history import History, Violation
+from ._history import History, Violation, caller_name
 
 
 def check(history: History) -> Iterator[Violation]:
@@ -24,6 +24,7 @@ def check(history: History) -> Iterator[Violation]:
     yield from shared.check_live_queries(history, balances, load.is_high)
     yield from shared.check_status(history)
     yield from shared.check_slow_leaders(history)
+    yield from _leases(history, load)
 
 
 class _Load:
@@ -60,3 +61,14 @@ def _floods(history: History) -> Iterator[Violation]:
         answered = sum(each.outcome in ANSWERS for each in meanwhile)
         if answered < CAPACITY / 2:
             yield Violation(5, f"a flood collapses for {subject(first)}", end, f"{answered} answers, from {first}")
+
+
+def _leases(history: History, load: _Load) -> Iterator[Violation]:
+    """10: No lease ends while its holder relies on it. One is lost only around an outage, or near the capacity."""
+    for loss in history.lost_leases:
+        span = loss.time - loss.ttl, loss.time
+        text = f"at {caller_name(loss.at)}, which relied on it until {loss.relied_until:.2f}"
+        if loss.time < loss.relied_until - 0.001:
+            yield Violation(10, "a lease ends early", loss.time, text)
+        elif not is_excused(history, loss.at, *span) and not load.is_high(*span):
+            yield Violation(10, "a lease is lost without a cause", loss.time, text)

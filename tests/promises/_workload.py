@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import zlayer_consensus as zc
 from zlayer_consensus.status import Status
 
-from ._activities import Flood, Rollout, Steady, Timers
+from ._activities import Flood, Holder, Rollout, Steady, Timers
 from ._bank import Deposit, Release
 from ._cluster import Cluster, Process
 from ._history import History, Violation
@@ -20,7 +20,7 @@ from ._operations import Fault, Transfer
 from ._plan import DELAYS, MEMBERS, Plan, draw_episodes
 from ._traffic import Batches, Bursts, LiveQueries
 
-_OCCASIONAL: Final = (Bursts, Bursts, Flood, Timers, Timers, Transfer, Fault, Batches)
+_OCCASIONAL: Final = (Bursts, Bursts, Flood, Timers, Timers, Transfer, Fault, Batches, Holder, Holder)
 
 
 class Setup(NamedTuple):
