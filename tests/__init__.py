@@ -25,11 +25,19 @@ The other folders are:
     class.
 """
 
+import os
 import resource
+import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 DOCS = ROOT / "docs"
+
+# Nodes on loopback make a secret in the user's state directory. The processes that a test starts inherit this one, or
+# the one that the test gives them, also if they import this package.
+if "_TESTS_HAVE_STATE_HOME" not in os.environ:
+    os.environ["_TESTS_HAVE_STATE_HOME"] = "1"
+    os.environ["XDG_STATE_HOME"] = os.path.join(tempfile.gettempdir(), f"zconsensus-tests-state-{os.getuid()}")
 
 # Some tests open hundreds of connections, and the default limit on macOS is 256 open files.
 _soft, _hard = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -12,7 +12,8 @@ from zlayer_consensus.cli import _program, program
 from zlayer_consensus.cli._plugin import CliPlugin, CommandGroup, ListedCommand
 
 TOOLKIT = (
-    "dev propose query check init certs bootstrap status doctor member transfer snapshot backup restore convert log"
+    "dev token propose query check init certs bootstrap status doctor member transfer snapshot backup restore convert "
+    "log"
 )
 
 
@@ -89,7 +90,7 @@ def test_command_without_its_group_is_refused_with_the_name_of_the_group() -> No
 
 @pytest.mark.usefixtures("tools")
 def test_shell_completes_groups_their_commands_and_options() -> None:
-    assert completions([], "t") == ["tools", "transfer"]
+    assert completions([], "t") == ["token", "tools", "transfer"]
     assert completions(["tools"], "m") == ["mend"]
     assert completions(["tools", "certs"], "--rev") == ["--revoke"]
     assert completions(["mend"], "x") == []

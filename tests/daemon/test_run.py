@@ -21,6 +21,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from tests.kits.applications.functions import function_application
+from tests.kits.real_nodes.own_user import own_header
 from tests.kits.system import child_environment, free_ports
 
 from .. import ROOT
@@ -63,8 +64,9 @@ class Program:
 
     def request(self, number: int, method: str = "GET") -> tuple[int, str]:
         """Request the page of an item. The status is 0 if the connection fails."""
-        request = urllib.request.Request(f"http://127.0.0.1:{self.clients[number - 1]}/app/apple", method=method)
+        address = f"127.0.0.1:{self.clients[number - 1]}"
         try:
+            request = urllib.request.Request(f"http://{address}/app/apple", headers=own_header(address), method=method)
             with urllib.request.urlopen(request, timeout=TIMEOUT) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as error:

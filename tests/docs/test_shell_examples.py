@@ -184,7 +184,7 @@ class DocumentedCommandTests(PagesTestCase):
     def test_http_requests_get_the_documented_responses(self) -> None:
         # The history is empty until the node has taken its first sample.
         sampled = """
-            events() { command curl --silent --max-time 1 http://127.0.0.1:8001/v1/events; }
+            events() { command curl --silent --max-time 1 -H @header http://127.0.0.1:8001/v1/events; }
             until [[ $(events) =~ 'data: [{"seconds"' ]]; do sleep 0.1; done
         """
         before = f"{STOCK}; {plain_nodes('stock_v2:application')}"
@@ -198,9 +198,9 @@ class DocumentedCommandTests(PagesTestCase):
             zconsensus status --wait --endpoints 127.0.0.1:8001 >/dev/null
             echo '{FOURTH}' >fourth.py
             python fourth.py >stock4.log &
-            until curl http://127.0.0.1:8004/v1/status >page 2>&1; do sleep 0.2; done
+            until curl http://127.0.0.1:8004/metrics >page 2>&1; do sleep 0.2; done
         """
-        self.follow("node", before=before, meanwhile={'curl --json \'{"id": 4': fourth})
+        self.follow("node", before=before, meanwhile={"zconsensus token": fourth})
 
     def test_nodes_join_by_themselves_with_the_documented_commands(self) -> None:
         before = f"trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/fleet*.py ."

@@ -24,6 +24,8 @@ members = [
 ]
 """
 
+LOCAL = BOOTSTRAP.replace('"a:', '"127.0.0.1:').replace('"b:', '"127.0.0.2:').replace('"c:', '"127.0.0.3:')
+"""Members on one machine, which need no certificates."""
 
 JOIN = """
 [node]

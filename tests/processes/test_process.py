@@ -146,6 +146,7 @@ class ProcessTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_node_responds_to_request_with_absolute_url_on_a_half_closed_connection(self) -> None:
         node = self.node()
+        node.write(1, "[tls.peer]\ninsecure = true\n")
         with node.running():
             written = node.exchange(
                 node.client, b"PUT http://localhost/v1/keys/key HTTP/1.1\r\nHost: other\r\nContent-Length: 3\r\n\r\nabc"

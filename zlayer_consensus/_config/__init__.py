@@ -1,5 +1,6 @@
 """The configuration file, which the daemon, the clients and the commands read.
 
 - ``file``, ``tables``: reading a configuration, and its keys.
-- ``clients``, ``credentials``: the known clients, and certificates and tokens.
+- ``clients``, ``own_user``, ``credentials``: the known clients, those of a node that names none, and certificates and
+  tokens.
 """

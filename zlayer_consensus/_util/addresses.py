@@ -57,6 +57,11 @@ def base_url(address: str, scheme: str = "http") -> str:
     return f"{scheme}://{url.netloc}{path}"
 
 
+def host_and_port(host: str, port: int) -> str:
+    """Return the address of a bound socket."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
 def is_loopback(address: str) -> bool:
     """Return whether an address, ``host:port`` or a URL, is a loopback address, so that it never leaves the machine."""
     try:

@@ -325,6 +325,7 @@ def start_store(directory: Path, etcd: bool, raft: Mapping[str, int]) -> tuple[H
         client = {"CERTIFICATE": "kubernetes", "READ": '[""]', "WRITE": '[""]'}
         variables = {f"ZCONSENSUS_CLIENTS__KUBERNETES__{name}": value for name, value in client.items()}
         variables["ZCONSENSUS_TLS__CLIENT__AUTHORITY"] = f"{folder}/authority.pem"
+        variables["ZCONSENSUS_LISTEN__ALLOW_ANONYMOUS"] = "false"
         store = Store(str(directory / "store"), raft=raft, encrypted=True, client_tls=True, variables=variables)
     authority = directory / "store" / "server" / "server" / "authority.pem"
     store.tls = ssl.create_default_context(cafile=authority)

@@ -10,6 +10,7 @@ from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.task import deferLater, react
 
 from tests.kits.network.relay import Relay
+from tests.kits.real_nodes.own_user import OPEN_TO_PEERS
 from tests.kits.recordings.recorder import CONFIG, new_release, pack, write_case, write_members, write_requests
 from tests.kits.recordings.requests import ADMINISTRATION, Requests
 from tests.kits.system import free_ports
@@ -51,6 +52,7 @@ async def _write_deploy(reactor: Any, out: Path, work: Path) -> Relay:
             config=CONFIG,
             join=() if node_id == 1 else [relay.address],
             listen={"peer": f"tcp:{ports[node_id - 1]}:interface=127.0.0.1"},
+            tls=OPEN_TO_PEERS,
         )
         service.startService()
         return service

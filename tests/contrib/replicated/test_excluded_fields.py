@@ -7,13 +7,14 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Annotated, Any
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import pytest
 from pydantic import BaseModel, Field
 
 import zlayer_consensus as zc
 from tests.kits.applications.excluded import DECLARED, REFUSALS
+from tests.kits.real_nodes.own_user import own_header
 from tests.kits.real_nodes.served_node import served
 from tests.kits.simulated_nodes.json_calls import post_json
 from zlayer_consensus import blocking
@@ -67,7 +68,7 @@ def address() -> Iterator[str]:
 
 
 def get(address: str, path: str) -> Any:
-    with urlopen(f"http://{address}/v1/{path}", timeout=60) as response:
+    with urlopen(Request(f"http://{address}/v1/{path}", headers=own_header(address)), timeout=60) as response:
         return json.load(response)
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.kits.examples import PROGRAMS
+from tests.kits.real_nodes.own_user import own_header
 from tests.kits.system import child_environment, free_ports
 
 TIMEOUT = 120.0
@@ -23,11 +24,13 @@ CALLS = 20
 
 
 def request(port: int, method: str = "GET", path: str = "/", sent: object = None) -> tuple[int, Any]:
+    is_guarded = path.startswith(("/v1/", "/app/"))
+    headers = own_header(f"127.0.0.1:{port}") if is_guarded else {}
     with closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT)) as connection:
         if sent is None:
-            connection.request(method, path)
+            connection.request(method, path, headers=headers)
         else:
-            connection.request(method, path, json.dumps(sent), {"Content-Type": "application/json"})
+            connection.request(method, path, json.dumps(sent), {**headers, "Content-Type": "application/json"})
         response = connection.getresponse()
         body = response.read()
     return response.status, json.loads(body) if response.getheader("Content-Type") == "application/json" else body

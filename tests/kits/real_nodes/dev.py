@@ -21,11 +21,11 @@ WAITING = "Waiting until a file of the application is saved"
 class Dev:
     """The command, in a directory that has the application."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *more: str) -> None:
         self._directory, self._seen = directory, 0
         peer = free_ports(6)[0]
         self.ports = range(peer + 3, peer + 6)
-        options = ["--data=kept", f"--peer-port={peer}", f"--client-port={peer + 3}"]
+        options = ["--data=kept", f"--peer-port={peer}", f"--client-port={peer + 3}", *more]
         with (directory / "output").open("wb") as file:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", "zlayer_consensus.cli", "dev", "counter:Counter", *options],
@@ -59,8 +59,8 @@ class Dev:
 
 
 @contextmanager
-def running(directory: Path) -> Iterator[Dev]:
-    dev = Dev(directory)
+def running(directory: Path, *options: str) -> Iterator[Dev]:
+    dev = Dev(directory, *options)
     try:
         yield dev
     finally:

@@ -75,6 +75,7 @@ class LocalCluster:
     :param token: a token that the nodes ask their clients for; empty if they ask for none. :meth:`request` sends it.
     :param encrypted: whether the nodes use TLS between them.
     :param environment: the environment of the nodes' processes; by default :func:`child_environment`.
+    :param anonymous: whether nodes without a token serve anybody, as :meth:`request` and clients of 0.11 need.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class LocalCluster:
         token: str = "",
         encrypted: bool = True,
         environment: Mapping[str, str] | None = None,
+        anonymous: bool = True,
     ) -> None:
         self.nodes: dict[int, LocalNode] = {}
         self.directory = directory
@@ -97,6 +99,7 @@ class LocalCluster:
         self._tables = {"raft": dict(raft or {}), "storage": dict(storage or {})}
         self.application = application
         self._token = token
+        self._is_open = anonymous and not token
         self._encrypted = encrypted
         self._environment = environment
         self._clients: list[ClusterClient] = []
@@ -357,6 +360,7 @@ class LocalCluster:
             "[listen]",
             f'peer = "{peer}"',
             f'client = "{client}"',
+            f"allow_anonymous = {json.dumps(self._is_open)}",
             "[tls.peer]",
             *(tls if self._encrypted else ["insecure = true"]),
             "[advertise]",

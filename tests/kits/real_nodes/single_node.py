@@ -46,6 +46,7 @@ application = "{application}"
 [listen]
 peer = "tcp:{self.peer}:interface=127.0.0.1"
 client = "tcp:{self.client}:interface=127.0.0.1"
+allow_anonymous = true
 [cluster]
 members = [{{ id = {node_id}, peer = "127.0.0.1:{self.peer}", client = "127.0.0.1:{self.client}" }}{others}]
 {RAFT}{extra}""",

@@ -5,6 +5,7 @@ from __future__ import annotations
 from twisted.internet.defer import fail, succeed
 from zope.interface import implementer
 
+from tests.kits.real_nodes.own_user import OPEN_TO_CLIENTS
 from tests.kits.real_nodes.served_node import served
 from zlayer_consensus.errors import PeerUnreachable
 from zlayer_consensus.network import ITransport
@@ -35,4 +36,4 @@ class NoNetwork:
 
 def isolated(application, directory):
     """Run a node that cannot call its peers, and provide its client address."""
-    return served(application, directory, transport=NoNetwork)
+    return served(application, directory, transport=NoNetwork, listen=OPEN_TO_CLIENTS)

@@ -16,6 +16,7 @@ from twisted.internet.defer import DeferredList, gatherResults
 from twisted.internet.task import deferLater
 
 from tests.kits.network.relay import Relay
+from tests.kits.real_nodes.own_user import OPEN_TO_CLIENTS, OPEN_TO_PEERS
 from tests.kits.system import free_ports
 from zlayer_consensus import CallFailed, ConsensusConfig, InitialMember, node_service
 from zlayer_consensus._util.version import VERSION
@@ -119,7 +120,8 @@ async def write_case(reactor: Any, name: str, case: Case, out: Path, work: Path)
             reactor=reactor,
             config=CONFIG,
             join=() if at < 2 else [relays[0].address],
-            listen={"peer": f"tcp:{ports[at]}:interface=127.0.0.1"},
+            listen={"peer": f"tcp:{ports[at]}:interface=127.0.0.1", **OPEN_TO_CLIENTS},
+            tls=OPEN_TO_PEERS,
         )
         for at in range(3)
     ]

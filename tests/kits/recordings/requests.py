@@ -11,6 +11,7 @@ from typing import Any
 from twisted.internet.task import deferLater
 
 from tests.kits.network.relay import Relay
+from tests.kits.real_nodes.own_user import OPEN_TO_CLIENTS
 from tests.kits.recordings.isolated import NoNetwork
 from tests.kits.system import free_ports
 from zlayer_consensus import ConsensusError, InitialMember, node_service
@@ -61,7 +62,9 @@ ADMINISTRATION: Requests = {
 async def record_requests(reactor: Any, case: Case, calls: Requests, directory: Path) -> list[dict[str, Any]]:
     """Run a node on the recorded data of a case; return the last request of each call, and its response."""
     member = InitialMember(1, *(f"127.0.0.1:{port}" for port in free_ports(2)))
-    service = node_service(1, [member], directory, case.application, reactor=reactor, transport=NoNetwork)
+    service = node_service(
+        1, [member], directory, case.application, reactor=reactor, transport=NoNetwork, listen=OPEN_TO_CLIENTS
+    )
     service.startService()
     client = case.connect(reactor, member.client_address)
     await case.read(client)  # waits for the node

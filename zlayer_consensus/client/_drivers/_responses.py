@@ -49,6 +49,7 @@ class Response:
 
     :param protocol: for a stream, the protocol that receives the body, which is then empty here.
     :param member: the URL that it came from, if the request has named a member.
+    :param note: what the client adds to the message of an error.
     """
 
     status: int
@@ -56,6 +57,7 @@ class Response:
     body: bytes
     protocol: Any = None
     member: str = attrs.field(default="", kw_only=True)
+    note: str = attrs.field(default="", kw_only=True)
 
     def header(self, name: bytes) -> bytes:
         """Return the value of a header, whose name is given in lower case; an empty one if there is none."""
@@ -76,6 +78,8 @@ class Response:
             body = msgspec.convert(self._error_fields(), _ErrorBody)
         except MALFORMED:
             return None
+        body.message += self.note
+
         with suppress(*MALFORMED):  # the code is not that of a class, or the attributes are not those of the class
             error = _construct(body.code, body.attributes)
             error.args = (body.message,)

@@ -29,15 +29,20 @@ class Mismatch(NamedTuple):
 
 def is_for_this_machine(endpoint: str) -> bool:
     """Return whether the endpoint's description shows that only processes of this machine can connect to it."""
-    endpoint = re.sub("^(haproxy:)+", "", endpoint)
-    if endpoint.startswith("unix:"):
-        return True
+    return _without_proxy_protocol(endpoint).startswith("unix:") or is_on_loopback(endpoint)
 
-    bound = bound_to(endpoint)
+
+def is_on_loopback(endpoint: str) -> bool:
+    """Return whether an endpoint is a TCP port of a loopback address, which every user of the machine can call."""
+    bound = bound_to(_without_proxy_protocol(endpoint))
     if bound is None:
         return False
     interface, _ = bound
     return interface.is_loopback
+
+
+def _without_proxy_protocol(endpoint: str) -> str:
+    return re.sub("^(haproxy:)+", "", endpoint)
 
 
 def mismatch(endpoint: str, address: str) -> Mismatch | None:

@@ -43,6 +43,7 @@ client = "tcp:8001:interface=127.0.0.1"
 # Further DNS names at which clients reach this node, such as a load balancer's. Requests to unknown names are refused.
 # allowed_hosts = []
 # Instead of [clients.NAME]: everybody who reaches listen.client may do anything, even from another machine.
+# With neither, a listener on loopback admits only the programs of the node's own user.
 # allow_anonymous = false
 
 # [tls.peer]

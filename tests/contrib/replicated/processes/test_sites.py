@@ -19,6 +19,7 @@ import pytest
 from tests.contrib.kits.real_nodes.deployment import ContribDeployment
 from tests.kits.examples import example
 from tests.kits.real_nodes.deployment import TIMEOUT, Deployment, request, wait_for
+from tests.kits.real_nodes.own_user import own_header
 from tests.kits.threads import in_thread
 from tests.kits.web import browser
 from zlayer_consensus import blocking
@@ -170,7 +171,8 @@ def test_board_stays_live_through_leader_failure_and_site_restart_until_access_e
     anna.shows("in the seventh tab")
     page.get("about:blank")
     wait_for(lambda: sum(map(live_queries, ports)) == 1)
-    page.get(f"http://127.0.0.1:{max(ports, key=live_queries)}/ui/")
+    busiest = f"127.0.0.1:{max(ports, key=live_queries)}"
+    page.get(f"http://{busiest}/ui/#token={own_header(busiest)['Authorization'].removeprefix('Bearer ')}")
     wait_for(lambda: "page" in page.find_element("id", "live-queries").text)
 
 
