@@ -136,6 +136,21 @@ class EventStreamTests(SynchronousTestCase):
         http: Any = StubTreq(client_resource(self.node, PLAIN, self.cluster.clock))
         self.assertEqual(self.successResultOf(http.get("http://127.0.0.1/v1/cluster")).code, 503)
 
+    def test_only_a_node_that_was_removed_says_so_before_it_ends_its_streams(self) -> None:
+        stopped, removed = self.cluster.followers()
+        watchers = []
+        for node in stopped, removed:
+            self.node = node
+            self.serve(Components(site=self.site))
+            watchers.append(self.watch())
+            self.cluster.run(0.5)
+
+        self.cluster.result(self.leader.remove_member(removed.node_id))
+        self.cluster.result(removed.when_stopped())
+        self.cluster.stop(stopped.node_id)
+        self.assertTrue(all(each.wire.value().endswith(b"0\r\n\r\n") for each in watchers))
+        self.assertEqual([each.take("removed") for each in watchers], [[], [{"node": removed.node_id}]])
+
     def test_member_that_has_lost_its_data_is_flagged(self) -> None:
         """A member with an empty log still responds to polls, but needs an operator's attention."""
         wiped = next(each.node_id for each in self.cluster.followers() if each is not self.node)

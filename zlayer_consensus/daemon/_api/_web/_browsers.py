@@ -91,6 +91,15 @@ class BrowserRules:
         return scheme in ("http", "https") and address in known
 
 
+def readable_by(origin: bytes | None) -> dict[bytes, bytes]:
+    """Return the headers that let a page read a response. :class:`BrowserRules` must have accepted its origin."""
+    headers = {b"vary": b"origin"}
+    if origin is not None:
+        headers[b"access-control-allow-origin"] = origin
+        headers[b"access-control-allow-credentials"] = b"true"  # for the certificate of a client
+    return headers
+
+
 def _foreign() -> ApiError:
     return ApiError(403, "foreign_origin", "a web page of another server may not send requests here")
 
