@@ -47,6 +47,10 @@ _PARAMETERS = {
 """The attributes of each error that can be sent to another node."""
 
 
+class UnprovenReply(PeerUnreachable):
+    """A reply is discarded, because it lacks a valid proof of the members' token. The request may have taken effect."""
+
+
 # The refusal of a request
 
 
