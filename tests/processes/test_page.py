@@ -60,6 +60,10 @@ class PageTests(BrowserTestCase):
             ([lead, two, silent(3)], "warn", "Degraded", ["n3 does not respond"]),
             ([lead, silent(2), silent(3)], "bad", "No quorum at n1", ["n2 does not respond. The same holds for n3"]),
             ([member(1), two, three], "warn", "Electing a leader", []),
+            ([member(1, leader_id=3), member(2, leader_id=3), silent(3)], "warn", "Electing a leader",
+             ["n3 does not respond"]),
+            ([member(1), member(2, leader_id=3), silent(3)], "warn", "No leader at n1", ["n3 does not respond"]),
+            ([lead, two, {**three, "status": None}], "unknown", "Asking the members", []),
             ([member(1, votes=False, **problem("no_data", "has no data"))], "warn", "Not in a cluster", []),
             ([lead, two, {**silent(3), "data_lost": True}], "warn", "Degraded",
              ["n3 runs without its data. What to do: see its log, or zconsensus status"]),
@@ -93,16 +97,20 @@ class PageTests(BrowserTestCase):
         )
 
     def check_lag(self) -> None:
-        """A new leader knows nothing of a dead member's log."""
+        """A new leader knows nothing of a dead member's log. Member 6 has the log, and has not applied it."""
         replication = {each: {"match_index": 650 if each in (2, 5) else 0, "state": "probe"} for each in range(2, 7)}
+        replication[6] = {"match_index": 700, "state": "replicate"}
+        leader = {"role": "leader", "last": {"index": 700}, "commit_index": 640, "replication": replication}
         members = [
-            {"id": 1, "status": {"role": "leader", "last": {"index": 700}, "replication": replication}},
-            {"id": 2, "status": {"last": {"index": 600}}},
+            {"id": 1, "status": leader},
+            {"id": 2, "status": {"last": {"index": 600}, "last_applied": 600}},
             {"id": 3, "status": {"last": {"index": 10}}, "silence": "refused"},
             {"id": 4, "status": None, "silence": "refused"},
             {"id": 5, "status": {"last": {"index": 650}}, "silence": "another incarnation", "data_lost": True},
+            {"id": 6, "status": {"last": {"index": 700}, "last_applied": 40}},
         ]
-        self.assertEqual(self.call("[...cluster.lags(given[0])]", members), [[2, 50], [3, 690], [4, None], [5, 700]])
+        lags = self.call("[...cluster.lags(given[0])]", members)
+        self.assertEqual(lags, [[2, 50], [3, 690], [4, None], [5, 700], [6, 600]])
 
     def check_quantiles(self) -> None:
         """The page has its own copy of the bounds of the buckets."""

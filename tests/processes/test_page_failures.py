@@ -3,18 +3,29 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.kits.applications import keys
+from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
+from zlayer_consensus import blocking
+from zlayer_consensus.tls import CertificateAuthority
 
 RECORD = """
     window.seen = [];
     const text = (id) => document.getElementById(id).textContent;
     const record = () => seen.push([text('verdict'), text('source-text')]);
+    new MutationObserver(record).observe(document.body, {childList: true, subtree: true});
+"""
+RECORD_ROLES = """
+    window.roles = [];
+    const texts = (selector) => [...document.querySelectorAll(selector)].map((each) => each.textContent);
+    const record = () => roles.push(texts('#source-text, #verdict, .badge'));
     new MutationObserver(record).observe(document.body, {childList: true, subtree: true});
 """
 
@@ -30,15 +41,27 @@ class TokenTests(BrowserTestCase):
         self.browser.execute_script("arguments[0].value = arguments[1]", field, token)
         field.send_keys("\n")
 
-    def test_token_with_a_foreign_character_is_refused_and_the_right_one_then_works(self) -> None:
+    def test_text_that_cannot_be_a_token_is_refused_and_the_right_one_then_works(self) -> None:
         self.browser.get(f"{self.cluster.nodes[1].url}/ui/")
         for character, code in ("“", "U+201C"), ("\u200b", "U+200B"), ("é", "U+00E9"), ("🔑", "U+1F511"):
             self.enter(f"{character}{TOKEN}")
             self.assertIn(code, self.text("login-note"))
+        self.enter("x" * 20_000)
+        self.assertIn("20,000 characters", self.text("login-note"))
 
         self.enter("an-unknown-token")
         self.wait_until(lambda: "does not know this token" in self.text("login-note"))
         self.enter(TOKEN)
+        self.wait_until(lambda: self.text("verdict") == "Healthy")
+
+    def test_form_says_that_its_node_is_down_and_signs_in_when_it_is_back(self) -> None:
+        self.browser.get(f"{self.cluster.nodes[1].url}/ui/")
+        self.wait_until(self.browser.find_element("id", "token").is_displayed)
+        self.cluster.kill(1)
+        self.enter(TOKEN)
+        self.wait_until(lambda: "No member responds" in self.browser.find_element("id", "summary").text)  # if visible
+
+        self.cluster.restart(1)
         self.wait_until(lambda: self.text("verdict") == "Healthy")
 
     def test_title_loses_its_verdict_when_the_token_is_revoked(self) -> None:
@@ -98,32 +121,96 @@ class NodeTests(BrowserTestCase):
         self.wait_for_view_of_another_member()
         self.assertTrue(self.cluster.nodes[1].running)
 
+    def client(self) -> blocking.ApplicationClient[Any, Any]:
+        addresses = [each.client_address for each in self.cluster.nodes.values()]
+        return self.enterContext(blocking.ApplicationClient(keys.KEYS, addresses, token=TOKEN, timeout=WAIT_TIMEOUT))
+
+    def let_lead(self, node_id: int) -> None:
+        self.client().transfer_leadership(node_id)
+        self.wait_until(lambda: self.text("summary").startswith(f"node-{node_id} leads"))
+
+    def test_leader_that_hangs_is_unknown_to_a_new_stream_until_it_has_timed_out(self) -> None:
+        self.let_lead(1)
+        self.cluster.kill(1, signal.SIGSTOP)
+        self.browser.execute_script(RECORD_ROLES)
+        self.wait_for_view_of_another_member()
+
+        shown = [
+            (verdict, role)
+            for source, verdict, role, *_ in self.browser.execute_script("return roles")
+            if source.startswith("Live") and self.cluster.nodes[1].client_address not in source
+        ]
+        self.assertEqual(shown[0], ("Asking the members", "unknown"))
+        self.assertEqual({role for _, role in shown}, {"unknown", "silent"})
+        self.assertNotIn("Healthy", dict(shown))
+
+    def test_page_leaves_a_follower_that_is_cut_off_from_only_the_leader(self) -> None:
+        self.let_lead(3)
+        # Only node 1 learns that the leader's certificate is revoked.
+        certificates = Path(self.cluster.certificates)
+        copy = shutil.copytree(certificates, Path(self.cluster.directory, "copy"))
+        CertificateAuthority(copy).revoke(["node-3"])
+        (copy / "node-1" / "crl.pem").replace(certificates / "node-1" / "crl.pem")
+
+        address = self.cluster.nodes[2].client_address
+        self.wait_until(lambda: address in self.text("source") and self.text("summary").startswith("node-3 leads"))
+        self.assertEqual(self.text("members").count("silent"), 0)
+
+    def test_page_says_that_the_others_refuse_its_token_and_takes_another_one(self) -> None:
+        for node_id in (2, 3):
+            self.cluster.kill(node_id)
+            Path(self.cluster.nodes[node_id].directory, "token").write_text("another-token-for-the-page", "ascii")
+            self.cluster.restart(node_id)
+        self.cluster.kill(1)
+        self.wait_until(lambda: "does not accept this page's token" in self.text("summary"))
+
+        field = self.browser.find_element("id", "token")
+        field.send_keys("another-token-for-the-page\n")
+        self.wait_for_view_of_another_member()
+        self.assertFalse(field.is_displayed())
+
+    def test_page_of_a_removed_node_names_the_pages_of_the_members(self) -> None:
+        self.let_lead(2)
+        self.client().remove_member(1)
+        self.wait_until(lambda: self.text("verdict") == "This node was removed")
+        named = [node_id for node_id, each in self.cluster.nodes.items() if each.client_address in self.text("summary")]
+        self.assertEqual(named, [2, 3])
+
 
 @pytest.mark.slow
 class WidthTests(BrowserTestCase):
     OVERFLOWING = """
-        const cells = [...document.querySelectorAll('.members :is(th, td)')].filter((each) => each.offsetWidth > 1);
+        const isShown = (cell) => cell.closest('thead, tbody').offsetWidth > 1;
+        const cells = [...document.querySelectorAll('td, th')].filter(isShown);
         const overflows = (cell) => {
             const range = document.createRange();
             range.selectNodeContents(cell);
             const box = cell.getBoundingClientRect(), content = range.getBoundingClientRect();
+            const row = cell.parentElement, padding = parseFloat(getComputedStyle(row).paddingRight);
+            if (box.right > row.getBoundingClientRect().right - padding + 1) return true;
             return content.width > 0 && (content.left < box.left - 1 || content.right > box.right + 1);
         };
         return cells.filter(overflows).map((each) => each.textContent);
     """
 
-    def test_members_fit_every_screen_also_with_the_term_of_a_restored_cluster(self) -> None:
+    def test_tables_fit_every_screen_also_with_the_term_of_a_restored_cluster(self) -> None:
         self.start(keys.NAME, 1)
         self.open(1)
+        with blocking.ApplicationClient(
+            keys.KEYS, [self.cluster.nodes[1].client_address], token=TOKEN, timeout=WAIT_TIMEOUT
+        ) as client:
+            client.propose(keys.Put(b"key", b"value"))
+        self.wait_until(lambda: "Put" in self.text("methods"))
         self.cluster.kill(1)  # so that the page keeps the following figures
         self.wait_until(lambda: "Live" not in self.text("source"))
         self.browser.execute_script("""
             document.querySelector('td.term').textContent = '1,799,143,587';
             document.querySelector('td.lag').textContent = '120,000';
             document.querySelector('.positions').textContent = 'entry 184,213,007 · snapshot 184,200,000';
+            document.querySelector('#methods [data-label=Calls]').textContent = '1,213,007';
         """)
 
-        for width in (360, 600, 721, 768, 820, 1001, 1024, 1280):
+        for width in (320, 360, 401, 600, 721, 768, 820, 1001, 1024, 1280):
             screen = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": True}
             self.browser.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", screen)
             self.wait_until(lambda width=width: self.page_width() == width)  # the plots follow a moment later

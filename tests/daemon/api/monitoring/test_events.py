@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -16,6 +18,8 @@ from tests.kits.config_files import BOOTSTRAP, parse
 from tests.kits.simulated_nodes.node_cluster import NodeCluster
 from tests.kits.web.hosts import PLAIN, client_resource
 from zlayer_consensus._access.admission import TimeBudget
+from zlayer_consensus._access.rights import Principal
+from zlayer_consensus._config.clients import Clients
 from zlayer_consensus.daemon._api._monitoring import _history
 from zlayer_consensus.daemon._api._monitoring._components import Components
 from zlayer_consensus.daemon._assembly import client_site
@@ -253,6 +257,19 @@ class EventStreamTests(SynchronousTestCase):
         self.assertIn(" 429 ", watchers[-1].head)
         watchers[0].disconnect()
         self.assertIn(" 200 ", self.watch().head)
+
+    def test_page_of_a_member_may_read_that_its_token_is_refused(self) -> None:
+        clients = Clients()
+        token = Path(self.enterContext(TemporaryDirectory()), "token")
+        token.touch(0o600)
+        token.write_text("a-token-for-the-page")
+        clients.add(Principal("reader", {}), str(token))
+        client_resource(self.node, PLAIN, self.cluster.clock, clients=clients).serve_at(self.site)
+
+        origin = f"http://{self.cluster.member(2).client_address}"
+        head = self.watch(f"Origin: {origin}\r\nAuthorization: Bearer another-token\r\n").head.lower()
+        self.assertIn(" 401 ", head)
+        self.assertIn(f"access-control-allow-origin: {origin}", head)
 
     def test_only_pages_of_members_may_read_the_stream_cross_origin(self) -> None:
         """A page switches to another member's stream when its own node fails."""

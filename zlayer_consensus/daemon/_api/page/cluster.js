@@ -3,6 +3,9 @@
 /** Whether a member responded to the last poll. */
 export const responds = (member) => Boolean(member.status) && !member.silence;
 
+/** Whether a member has neither responded nor timed out since the stream was opened. */
+export const isUnknown = (member) => !member.status && !member.silence;
+
 /** The leader in the newest term, or undefined. */
 export function leaderOf(members) {
   const leaders = members.filter((each) => responds(each) && each.status.role === "leader");
@@ -10,8 +13,8 @@ export function leaderOf(members) {
 }
 
 /**
- * Each follower's lag in entries, by id; null if unknown. A new leader does not know the lag of unresponsive
- * members, so their last status is used.
+ * Each follower's lag, by id: the entries that it lacks or has not applied; null if unknown. A new leader does not
+ * know the lag of unresponsive members, so their last status is used.
  */
 export function lags(members) {
   const leader = leaderOf(members);
@@ -19,7 +22,9 @@ export function lags(members) {
   const lag = (member) => {
     const { match_index: match, state } = leader.status.replication[member.id] ?? {};
     const has = member.data_lost ? 0 : match || state === "snapshot" ? match : member.status?.last.index;
-    return has == null ? null : Math.max(0, leader.status.last.index - has);
+    if (has == null) return null;
+    const unapplied = responds(member) ? leader.status.commit_index - member.status.last_applied : 0;
+    return Math.max(0, leader.status.last.index - has, unapplied);
   };
   return new Map(members.filter((each) => each !== leader).map((each) => [each.id, lag(each)]));
 }
@@ -60,6 +65,7 @@ const counted = (count, noun) => `${count} ${noun}${count === 1 ? "" : "s"}`;
 const REMEDIES = {
   silent: "on the machine of a member that does not respond, see its log, and run zconsensus doctor --config FILE",
   majority: "check the network between the members, and start those that are down; if they stop again, their logs say why; only if their data is lost permanently: zconsensus restore",
+  link: "if this lasts, check the network between these two members",
   leader: "wait a few seconds for an election; if there is none, the members do not reach each other: see their logs",
 };
 
@@ -69,10 +75,10 @@ const explain = (name, { text, remedy }) => `${name} ${text}${remedy ? `. What t
 
 /** The problems of a member, each with its name, and whether it needs attention. */
 function problemsOf(member, leader) {
-  const { name, silence, status, votes } = member;
+  const { name, status, votes } = member;
   const outage = { name, severity: "error", matters: true };
   if (member.data_lost) return [{ ...outage, text: "runs without its data", remedy: "see its log, or zconsensus status" }];
-  if (!responds(member)) return silence ? [{ ...outage, text: "does not respond" }] : [];
+  if (!responds(member)) return [{ ...outage, text: "does not respond" }];
   // Without a leader no member is ready, which the verdict explains. Nor is a learner while it catches up.
   return status.problems
     .filter(({ kind }) => leader || kind !== "not_ready")
@@ -110,12 +116,34 @@ function weakest({ members, quorums }, test) {
   return counts.sort((a, b) => a.spare - b.spare)[0];
 }
 
-/** Whether the node that has sent a state belongs to a cluster, and reaches too few of its voters. */
-export const lacksQuorum = (state) => state.quorums.length > 0 && weakest(state, responds).spare < 0;
+export const View = { NO_QUORUM: 0, QUORUM: 1, LEADER: 2 };
 
-/** Judge the cluster: returns health (good, warn, bad), a verdict, a summary, remarks on members, and maybe a remedy. */
+/** How much of its cluster the node that has sent a state reaches. Undefined if it has none, or does not know yet. */
+export function viewOf(state) {
+  if (!state.quorums.length || state.members.some(isUnknown)) return undefined;
+  if (weakest(state, responds).spare < 0) return View.NO_QUORUM;
+  return leaderOf(state.members) ? View.LEADER : View.QUORUM;
+}
+
+/** The verdict of a node that reaches a quorum, but no leader. Only its own link to the leader may have failed. */
+function withoutLeader({ members, node }) {
+  const own = members.find((each) => each.id === node);
+  const follower = members.find((each) => responds(each) && each.status.leader_id);
+  const leader = members.find((each) => each.id === follower?.status.leader_id);
+  if (!leader || responds(leader) || own.status?.leader_id) {
+    return { verdict: "Electing a leader", summary: "Writes wait for the next leader.", remedy: REMEDIES.leader };
+  }
+  const summary = `${own.name} does not reach ${leader.name}, which ${follower.name} follows. Writes may still succeed at the others.`;
+  return { verdict: `No leader at ${own.name}`, summary, remedy: REMEDIES.link };
+}
+
+/** Judge the cluster: returns health (good, warn, bad, unknown), a verdict, a summary, remarks on members, and maybe a remedy. */
 export function judge(state) {
   const { members, quorums } = state;
+  const unknown = members.filter(isUnknown).map((each) => each.name);
+  if (unknown.length) {
+    return { health: "unknown", verdict: "Asking the members", summary: `Waiting for ${unknown.join(", ")}.`, remarks: [] };
+  }
   const leader = leaderOf(members);
   const found = members.flatMap((each) => problemsOf(each, leader));
   const remarks = remarksOn(found, members);
@@ -132,10 +160,7 @@ export function judge(state) {
       "so it refuses writes. If it is only cut off, the others may still have a quorum.";
     return { health: "bad", verdict: `No quorum at ${name}`, summary, remarks, remedy: REMEDIES.majority };
   }
-  if (!leader) {
-    const summary = "Writes wait for the next leader.";
-    return { health: "warn", verdict: "Electing a leader", summary, remarks, remedy: REMEDIES.leader };
-  }
+  if (!leader) return { health: "warn", remarks, ...withoutLeader(state) };
   const remedy = members.some((each) => each.silence && !each.data_lost) ? REMEDIES.silent : "";
   if (weakest(state, (each) => responds(each) && !each.status.full).spare < 0) {
     const summary = "Too few members have space left. Only reads and deletions work until there is room.";

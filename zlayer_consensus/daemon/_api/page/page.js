@@ -1,6 +1,6 @@
 // Renders the event stream on the page.
 
-import { judge, lags, quantile, responds, sampleOf, withNames } from "./cluster.js";
+import { isUnknown, judge, lags, quantile, responds, sampleOf, withNames } from "./cluster.js";
 import { Plot, colourOf } from "./plots.js";
 import { follow } from "./stream.js";
 
@@ -8,6 +8,7 @@ const MAX_EVENTS = 100;
 const FIRST_EVENTS = 12; // shown before "Show all" is clicked
 const MIN_RATE_SECONDS = 0.5; // a rate over a shorter interval is too noisy
 const SAME_EVENT_MS = 10_000; // members log the same thing within moments
+const MAX_TOKEN_LENGTH = 8000; // a node or a proxy refuses a longer header before it looks at the token
 
 const names = new Map(); // by member id
 const find = (id) => document.getElementById(id);
@@ -109,11 +110,11 @@ function plot(sample) {
 const rows = new Map();
 const lastHeard = new Map(); // by member id: its status, and when it arrived
 
-/** Cache each member's last status: after a failover, the new node may never have heard from it. */
+/** Cache each member's last status: after a failover, the new node may never have heard from one that is silent. */
 function remember(member) {
   if (member.status) {
     lastHeard.set(member.id, { status: member.status, at: Date.now() - 1000 * member.age });
-  } else if (lastHeard.has(member.id)) {
+  } else if (member.silence && lastHeard.has(member.id)) {
     const { status, at } = lastHeard.get(member.id);
     Object.assign(member, { status, age: (Date.now() - at) / 1000 });
   }
@@ -153,6 +154,7 @@ function makeRow(id) {
 /** A member's role, as a short label. */
 function roleOf(member, { quorums }) {
   if (member.data_lost) return "no data";
+  if (isUnknown(member)) return "unknown";
   if (!responds(member)) return "silent";
   if (!quorums.length) return "waiting";
   return member.status.role === "follower" && !member.votes ? "learner" : member.status.role;
@@ -177,7 +179,7 @@ function showMembers(state) {
     write(row.address, member.client_address || member.peer_address);
     const role = roleOf(member, state);
     write(row.role, role);
-    row.role.className = `badge ${present ? role : "silent"}`;
+    row.role.className = `badge ${member.silence ? "silent" : role}`;
     write(row.note, present || member.data_lost ? "" : since(member));
     row.note.title = member.silence ?? "";
     write(row.term, status ? number.format(status.term) : "–");
@@ -372,9 +374,12 @@ find("more-events").addEventListener("click", () => {
 
 // The stream.
 
+const LOGIN_NOTE = find("login-note").textContent;
+
 /** Withdraw the verdict, also from the tab's title. It must not outlast what is known. */
 function showUnknown(source, verdict, summary = "") {
   document.body.dataset.live = "no";
+  find("health").hidden = false;
   write(find("source-text"), source);
   showHealth({ health: "unknown", verdict, summary, remarks: [] }, find("cluster").textContent);
 }
@@ -415,23 +420,30 @@ const login = follow({
   live(address) {
     find("login").hidden = true;
     find("health").hidden = false;
+    find("token").value = "";
+    write(find("login-note"), LOGIN_NOTE);
     document.body.dataset.live = "yes";
     write(find("source-text"), `Live from ${address}`);
   },
   late(address) {
     showUnknown("Trying to connect", "Reconnecting", `${address} has stopped sending. What this page shows may be out of date.`);
   },
-  lost(reason) {
+  lost(reason, isTokenRefused) {
+    if (isTokenRefused) find("login").hidden = false;
     const cause = reason ? reason[0].toUpperCase() + reason.slice(1) : "No member responds";
     showUnknown("Trying to connect", "Not connected", `${cause}. This page reconnects as soon as possible.`);
+  },
+  removed(addresses) {
+    const summary = `The others serve only the pages of members. Open the page at ${addresses.join(" or ")}.`;
+    showUnknown("Not connected", "This node was removed", summary);
   },
   paused() {
     showUnknown("Paused", "Paused");
   },
   login(refused) {
     find("login").hidden = false;
-    find("health").hidden = true;
     showUnknown("Waiting for a token", "Token needed");
+    find("health").hidden = true;
     if (refused) refuseToken("The node does not know this token. Try another one.");
     find("token").select();
   },
@@ -445,7 +457,11 @@ find("login").addEventListener("submit", (event) => {
   if (foreign) {
     const code = foreign.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
     refuseToken(`A token cannot contain the character ${foreign} (U+${code}). Paste only the token.`);
+  } else if (token.length > MAX_TOKEN_LENGTH) {
+    refuseToken(`This text has ${number.format(token.length)} characters, which is too long. Paste only the token.`);
   } else {
+    find("token").removeAttribute("aria-invalid");
+    write(find("login-note"), "Trying this token.");
     login(token);
   }
 });
