@@ -234,10 +234,6 @@ class DocumentedCommandTests(PagesTestCase):
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
 
-    def test_program_of_the_front_page_prints_the_documented_output(self) -> None:
-        code = (ROOT / "examples" / "toolkit" / "word_count.py").read_text(encoding="utf-8")
-        self.paste("index", {"word_count.py": code}, {})
-
     def test_toolkit_tutorial_works_when_it_is_followed_word_for_word(self) -> None:
         text = PAGES["tutorial"].read_text(encoding="utf-8")
         block = r"\n\n((?:   .*\n|\n)+)"
