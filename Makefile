@@ -173,7 +173,7 @@ bench: venv ## Measure clusters beside PostgreSQL, etcd and Raft libraries, for 
 	@$(BIN)/python -m $(BENCHMARKS) $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 # Some groups only, other inputs, or another checkout: make survey ONLY="calls log" SEED=7 CHECKOUT=../other
-# With its result in the manual: make survey SAVE=1
+# With its result in benchmarks/README.md: make survey SAVE=1
 survey: venv ## Time each feature through each interface beside a baseline, and list the worst ratios first
 	@$(BIN)/python -m benchmarks.survey $(ONLY) --seed $(SEED) $(if $(CHECKOUT),--checkout $(CHECKOUT)) $(if $(SAVE),--save)
 

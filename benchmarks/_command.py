@@ -42,13 +42,14 @@ def main(suite: Suite) -> int:
         print(f"Left out: {missing}", file=sys.stderr)
     directory = tempfile.mkdtemp(prefix="zconsensus-bench-")
     try:
-        about = describe(directory) | {"rounds": str(options.rounds)}
+        about = describe(directory)
         for part in options.parts or suite.tables:
             home = os.path.join(directory, part)
             os.mkdir(home)
             rows = _print(part, suite.tables[part], suite.measure(part, home, options))
             if options.save and rows and part not in suite.printed_only:
-                save(part, about, rows)
+                rounds = 1 if part in suite.measured_once else options.rounds
+                save(part, about | {"rounds": str(rounds)}, rows)
                 redraw(suite)
             shutil.rmtree(home)
     finally:

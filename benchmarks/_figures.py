@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import textwrap
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 __all__ = ["machine_list", "simple_table", "with_figures"]
@@ -33,22 +33,20 @@ def simple_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     return "".join(lines)
 
 
-def machine_list(results: Mapping[str, Any], parts: Iterable[str]) -> str:
-    """Return a definition list that says where and when these parts were measured.
+def machine_list(results: Mapping[str, Any]) -> str:
+    """Describe each machine once, with a table of the runs on it."""
+    machines: dict[str, dict[tuple[str, ...], list[str]]] = {}
+    for part, result in results.items():
+        about = result["about"]
+        disk, _, sync = about["disk"].partition("; fdatasync of 4 KiB takes ")
+        machine = f"Machine: {about['machine']}. Disk: {disk}. Versions: {about['versions']}."
+        run = about["day"], about["rounds"], about["load"], sync
+        machines.setdefault(machine, {}).setdefault(run, []).append(part)
 
-    :raises LookupError: if the result of a part is missing.
-    """
-    runs: dict[str, list[str]] = {}
-    for part in parts:
-        about = results[part]["about"]
-        run = (
-            f"Day: {about['day']}. Rounds: {about['rounds']}. Machine: {about['machine']}. "
-            f"Load before the run: {about['load']}. Disk: {about['disk']}. Versions: {about['versions']}."
-        )
-        runs.setdefault(run, []).append(f"``{part}``")
-
-    items = []
-    for run, names in runs.items():
-        description = textwrap.fill(run, 117, initial_indent="   ", subsequent_indent="   ", break_on_hyphens=False)
-        items.append(f"{', '.join(names)}\n{description}\n")
-    return "".join(items)
+    sections = []
+    for machine, runs in machines.items():
+        description = textwrap.fill(machine, 117, break_on_hyphens=False)
+        rows = [[*run, ", ".join(parts)] for run, parts in runs.items()]
+        table = simple_table(["day", "rounds", "load before", "fdatasync of 4 KiB", "parts"], rows)
+        sections.append(f"{description}\n\n{table}")
+    return "\n".join(sections)

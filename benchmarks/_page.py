@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from statistics import median
 from typing import Any, Final
 
 from tests import ROOT
@@ -18,17 +17,6 @@ from ._report import Column, cells
 __all__ = ["PAGE", "performance_page"]
 
 PAGE: Final = ROOT / "docs/reference/performance.rst"
-_SURVEY: Final = (
-    Column("ratio", "ratio"),
-    Column("feature", "feature"),
-    Column("interface", "interface"),
-    Column("input", "input"),
-    Column("ours", "ours"),
-    Column("baseline", "baseline"),
-    Column("the baseline is", "explanation"),
-)
-_WORST_ROWS: Final = 20
-"""The survey has hundreds of rows, so the page shows only this many."""
 
 
 def performance_page(results: Mapping[str, Any], tables: Mapping[str, Sequence[Column]]) -> str:
@@ -38,31 +26,17 @@ def performance_page(results: Mapping[str, Any], tables: Mapping[str, Sequence[C
     :raises LookupError: if a result is missing.
     """
     text = PAGE.read_text(encoding="utf-8")
-    shown = [part for part in re.findall(r":name: figures-(\w+)", text) if part in results]
-    for part in shown:
-        if part == "survey":
-            text = with_figures(text, part, _survey(results[part]["rows"]))
-        elif part in tables:
+    for part in re.findall(r":name: figures-(\w+)", text):
+        if part in results and part in tables:
             text = with_figures(text, part, _table(tables[part], results[part]["rows"]))
 
-    text = with_figures(text, "machines", machine_list(results, shown))
+    text = with_figures(text, "machines", machine_list(results))
     return _with_gain_of_streams(text, results)
 
 
 def _table(columns: Sequence[Column], rows: Sequence[Row]) -> str:
-    lines = [[_with_code(cell) for cell in cells(columns, row)] for row in rows]
+    lines = [cells(columns, row) for row in rows]
     return simple_table([column.heading for column in columns], lines)
-
-
-def _with_code(cell: str) -> str:
-    """Mark words such as ``__post_init__`` as code, because their last underscore would make them links."""
-    return re.sub(r"\b\w+_\b", r"``\g<0>``", cell)
-
-
-def _survey(rows: Sequence[Row]) -> str:
-    worst = sorted(rows, key=lambda row: row["ratio"], reverse=True)[:_WORST_ROWS]
-    middle = median(row["ratio"] for row in rows)
-    return f"The median ratio of all {len(rows)} rows is {middle:.1f}. These are the worst:\n\n{_table(_SURVEY, worst)}"
 
 
 def _with_gain_of_streams(text: str, results: Mapping[str, Any]) -> str:

@@ -11,7 +11,7 @@ from tests import ROOT
 from ._libraries import LIBRARY_CALLERS, SETUPS
 from ._measure import Row
 
-__all__ = ["README", "contest_cells", "find_row", "readme"]
+__all__ = ["README", "contest_cells", "find_row", "readme", "with_table"]
 
 README: Final = ROOT / "README.md"
 _NOISE: Final = 0.1
@@ -23,11 +23,11 @@ def readme(results: Mapping[str, Any]) -> str:
 
     :raises LookupError: if a result is missing.
     """
-    return _with_table(README.read_text(encoding="utf-8"), _beside_libraries(results))
+    return with_table(README.read_text(encoding="utf-8"), _beside_libraries(results))
 
 
-def _with_table(text: str, lines: list[list[str]]) -> str:
-    """Replace the table that has the same first heading."""
+def with_table(text: str, lines: list[list[str]]) -> str:
+    """Replace the table of Markdown that has the same first heading."""
     [former] = re.findall(rf"(?m)^\| {re.escape(lines[0][0])} .*\n(?:\|.*\n)+", text)
     return text.replace(former, "".join(f"| {' | '.join(line)} |\n".replace("  ", " ") for line in lines))
 

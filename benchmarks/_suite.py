@@ -18,6 +18,7 @@ from ._page import PAGE, performance_page
 from ._propose import missing_pysyncobj
 from ._readme import README, readme
 from ._report import CLUSTER, LATENCIES, MEMORY, Column, thousands
+from ._survey_page import SURVEY_PAGE, survey_page
 from ._toolkit import measure_toolkit
 
 __all__ = ["TABLES", "Suite"]
@@ -72,6 +73,8 @@ class Suite:
     tables = TABLES
     printed_only: Sequence[str] = ()
     """The parts that the manual does not show."""
+    measured_once: Sequence[str] = ("states", "messages")
+    """The parts with saved results that ignore ``--rounds``."""
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         """Add the options of single parts. These have none."""
@@ -106,4 +109,8 @@ class Suite:
 
         :raises LookupError: if a result is missing.
         """
-        return {PAGE: performance_page(results, self.tables), README: readme(results)}
+        return {
+            PAGE: performance_page(results, self.tables),
+            README: readme(results),
+            SURVEY_PAGE: survey_page(results),
+        }

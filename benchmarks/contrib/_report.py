@@ -161,17 +161,13 @@ def beside_services(results: Mapping[str, Any]) -> list[list[str]]:
         rows = find("payments", OURS, call=call, way="fields"), find("payments", "PostgreSQL", call=call, way=way)
         return [*contest_cells([[row[f"per_second_{count}"] for row in rows] for count in (1, 256)], max), ""]
 
-    def of_store(pairs: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
-        ours, theirs = contest_cells(pairs, best)
+    def of_store(kind: str) -> list[str]:
+        rows = [find("callers", callers=name) for name in ("asyncio, 1 at a time", "asyncio, 256")]
+        rates = [[row[f"{kind}_per_second"] / share for share in (1, float(row[f"{kind}_share"]))] for row in rows]
+        ours, theirs = contest_cells(rates, max)
         return [ours, "", theirs]
 
-    def rates(kind: str) -> list[list[float]]:
-        rows = [find("callers", callers=name) for name in ("asyncio, 1 at a time", "asyncio, 256")]
-        return [[row[f"{kind}_per_second"] / share for share in (1, float(row[f"{kind}_share"]))] for row in rows]
-
-    stores = OURS, "etcd"
-    peers = find("payments", "PostgreSQL"), find("idle", "etcd")
-    pauses = [[find("kills", name, failure=failure)["p50_s"] for name in stores] for failure in ("killed", "silent")]
+    peers = find("payments", "PostgreSQL"), find("requests", "etcd")
     return [
         [
             "Three nodes, two cores; compare only within rows",
@@ -181,10 +177,8 @@ def beside_services(results: Mapping[str, Any]) -> list[list[str]]:
         ["A class's writes per second: 1 / 256 callers", *of_class("payment", "statements")],
         ["The same, against a stored function", *of_class("payment", "stored function")],
         ["A class's reads", *of_class("lookup", "statements")],
-        ["The store's writes", *of_store(rates("put"), max)],
-        ["The store's reads", *of_store(rates("get"), max)],
-        ["Seconds to replace a killed / silent leader", *of_store(pauses, min)],
-        ["Memory of an idle node (MB)", *of_store([[find("idle", name)["memory_mb"] for name in stores]], min)],
+        ["The store's writes", *of_store("put")],
+        ["The store's reads", *of_store("get")],
     ]
 
 

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from benchmarks._figures import machine_list, simple_table, with_figures
+from benchmarks._figures import simple_table, with_figures
 from benchmarks._measure import ENCRYPTED, OURS, Row
 from benchmarks._report import cells
 from benchmarks._suite import Suite
@@ -46,6 +46,7 @@ class FullSuite(Suite):
     package = "benchmarks.contrib"
     tables = {**Suite.tables, **TABLES}
     printed_only = ("coordination", "live", "sqlite", "keys")
+    measured_once = (*Suite.measured_once, "indexes", "overload", "idle", "kills", "wan")
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
         requests = parser.add_argument_group(
@@ -137,7 +138,7 @@ def _page(results: Mapping[str, Any]) -> str:
     text = _PAGE.read_text(encoding="utf-8")
     for name, (headings, *rows) in tables.items():
         text = with_figures(text, name, simple_table(headings, rows))
-    return with_figures(text, "machines", machine_list(results, (*_IN_PAGE, *SUMMARIZED, "kills", "idle")))
+    return text
 
 
 @contextmanager

@@ -30,7 +30,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, help="draws the inputs")
     parser.add_argument("--checkout", type=checkout, default=ROOT, metavar="DIRECTORY", help="measure this one instead")
     parser.add_argument("--quick", action="store_true", help="tiny inputs, only to see that everything runs")
-    parser.add_argument("--save", action="store_true", help="put the result of a whole survey into the manual")
+    parser.add_argument("--save", action="store_true", help="put a whole survey's result into benchmarks/README.md")
     options = parser.parse_args()
     unknown = sorted(set(options.groups) - set(GROUPS))
     if unknown:
