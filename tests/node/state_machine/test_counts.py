@@ -82,9 +82,9 @@ class CountTests(SynchronousTestCase):
 
 class TimerTests(SynchronousTestCase):
     def test_timers_are_counted(self) -> None:
-        workers = example("workers")
-        cluster = self.enterContext(Cluster(workers.application, 1))
-        cluster.propose(workers.Renew("anna", 1))
+        reservations = example("reservations")
+        cluster = self.enterContext(Cluster(reservations.application, 1))
+        cluster.propose(reservations.Reserve("A1", 1))
         cluster.skip(5)
         calls = {name: each.calls for name, each in cluster.node(1).metrics().methods.items()}
-        self.assertEqual(calls, {"Renew": 1, "on_timer": 1})
+        self.assertEqual(calls, {"Reserve": 1, "on_timer": 1})
