@@ -195,3 +195,17 @@ def test_nodes_and_clients_do_not_repeat_a_call_for_want_of_space(
             assert cluster.clock.seconds() - started < 1  # repetitions would go on until the timeout
             assert isinstance(raised.value, zc.TemporaryError)
             assert isinstance(raised.value, zc.OperationalError)
+
+
+@pytest.mark.parametrize("name", [*(name for name in CALLS if name != "batcher"), "register_session"])
+def test_delayed_error_arrives_within_the_timeout_of_its_call(cluster: Cluster, name: str) -> None:
+    node = follower_of(cluster)
+    call = CALLS.get(name, lambda node, **options: node.register_session(**options))
+    errors: list[type] = []
+
+    for _ in range(100):
+        call(node, forward=False, timeout=0.004).addErrback(lambda failure: errors.append(failure.type))
+    assert len(errors) < 100, "some have to be delayed"
+    cluster.advance(0.004)
+
+    assert errors == [NotLeader] * 100
