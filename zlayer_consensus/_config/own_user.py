@@ -18,7 +18,7 @@ from .clients import Clients
 
 _REFUSAL: Final = (
     "this node names no clients, so it serves only its own user's programs, if they call it without a proxy; "
-    "zconsensus token prints a header for curl. "
+    "zconsensus token ADDRESS prints a header for curl, which holds only at that node, and until it stops. "
 )
 _WAYS_OUT: Final = (
     "For other callers, set allow_anonymous = true in [listen], or name them in [clients.NAME]. Once one is named, "
