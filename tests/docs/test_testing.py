@@ -58,7 +58,12 @@ def run_generated(names: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(
     "name",
-    ["delivery_counts_although_its_result_is_lost", "member_is_replaced", "upgrade_from_the_last_release"],
+    [
+        "leader_that_was_cut_off_catches_up",
+        "delivery_counts_although_its_result_is_lost",
+        "member_is_replaced",
+        "upgrade_from_the_last_release",
+    ],
 )
 def test_test_on_the_page_passes(page: Any, name: str) -> None:
     page()[f"test_{name}"]()
