@@ -54,6 +54,8 @@ def holds_excluded(error: DomainError, *, in_any_object: bool) -> bool:
         if id(value) in seen:
             continue
         seen.add(id(value))
+        if issubclass(type(value), DomainError) and is_marked(value):  # its message may show the field
+            return True
 
         names = field_names_in(value)
         if names:
