@@ -146,6 +146,17 @@ def test_loop_that_tests_a_condition_once() -> None:
         assert_time_passes(cluster, lambda: node.wait_until(Length(), timeout=0), DeadlineExceeded)
 
 
+def test_loop_of_stale_reads_that_the_application_puts_off() -> None:
+    def put_off(*_arguments: object) -> None:
+        raise Overloaded("searches", 1)
+
+    with Cluster(NUMBERS.replace(query=put_off), size=1) as cluster:
+        node = leader_of(cluster)
+        cluster.propose(1)
+        assert_time_passes(cluster, lambda: node.query(Length(), stale=True), Overloaded)
+        assert_time_passes(cluster, lambda: node.read_state(put_off, stale=True), Overloaded)
+
+
 def test_loop_at_an_overloaded_node_lets_the_other_calls_end() -> None:
     with Cluster(NUMBERS, config=zc.ConsensusConfig(max_pending_proposals=4)) as cluster:
         node = leader_of(cluster)

@@ -114,6 +114,19 @@ class FieldsTests(ClassTestCase):
         self.cluster.run(0.1)
         self.assertEqual(self.outcomes(self.ask(7, 0, stale=True)), {"ok": 5, "Overloaded": 2})
 
+    def test_loop_that_repeats_a_stale_query_without_a_pause_lets_the_waiting_ones_run(self) -> None:
+        async def insist() -> object:
+            for _ in range(1000):
+                try:
+                    return await self.node.query(Methods.take(0), stale=True)
+                except zc.TemporaryError:
+                    continue
+            return "the reactor has had no turn"
+
+        self.node = self.start(self.kind, 1, _max_pending_reads=5)
+        self.ask(5, 0, stale=True)
+        self.assertIs(self.cluster.result(Deferred.fromCoroutine(insist())), True)
+
 
 class DatabaseTests(FieldsTests):
     kind = Database
