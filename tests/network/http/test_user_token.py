@@ -11,10 +11,12 @@ from unittest import mock
 from twisted.internet import reactor as _reactor
 from twisted.internet.defer import Deferred
 from twisted.internet.protocol import Factory, Protocol
+from twisted.logger import capturedLogs
 from twisted.trial.unittest import TestCase
+from zope.interface import directlyProvides
 
-from zlayer_consensus.errors import ConsensusError
-from zlayer_consensus.network import Envelope, HttpNetwork, IdentifyRequest, UserToken
+from zlayer_consensus.errors import ConsensusError, PeerUnreachable
+from zlayer_consensus.network import Envelope, HttpNetwork, IdentifyRequest, IRaftService, UserToken, raft_site
 from zlayer_consensus.network._http import _user_token
 from zlayer_consensus.network._http._proofs import request_proof
 from zlayer_consensus.raft import RunId
@@ -23,6 +25,7 @@ reactor: Any = _reactor
 
 ADDRESS = "127.0.0.1:7001"
 IDENTITIES = [b"cluster", b"1:a", b"2:b"]
+ENVELOPE = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"1" * 8))
 WAY_OUT = "name certificates in [tls.peer], or say insecure = true there"
 
 
@@ -125,7 +128,24 @@ class ConnectionTests(UserTokenTestCase):
         network = HttpNetwork(reactor, token_file=new_token())
         self.addCleanup(network.stop)
 
-        envelope = Envelope(b"c" * 16, 1, b"1" * 16, 2, b"2" * 16, RunId(1, b"1" * 8))
         with self.assertRaisesRegex(ConsensusError, "401"):
-            await network.call(f"127.0.0.1:{port.getHost().port}", envelope, IdentifyRequest(b""), 20)
+            await network.call(f"127.0.0.1:{port.getHost().port}", ENVELOPE, IdentifyRequest(b""), 20)
         await factory.closed
+
+    async def test_call_that_began_just_before_the_port_was_bound_fails_as_if_the_node_were_down(self) -> None:
+        """That is usual among members that start together, so neither side may report a wrong secret."""
+        service = mock.Mock(spec=list(IRaftService))
+        directlyProvides(service, IRaftService)
+        token = new_token()
+        port = reactor.listenTCP(0, raft_site(service, reactor, token_file=token), interface="127.0.0.1")
+        self.addCleanup(port.stopListening)
+        address = f"127.0.0.1:{port.getHost().port}"
+        network = HttpNetwork(reactor, token_file=new_token())
+        self.addCleanup(network.stop)
+
+        calling = network.call(address, ENVELOPE, IdentifyRequest(b""), 20)
+        token.has_bound([address])
+        with capturedLogs() as events, self.assertRaisesRegex(PeerUnreachable, "503: the time of the proof"):
+            await calling
+        self.assertEqual([each for each in events if each["log_level"].name in ("warn", "error")], [])
+        service.handle.assert_not_called()

@@ -25,10 +25,12 @@ _OTHER_SECRET: Final = (
     f"run all as one user with one XDG_STATE_HOME, or {_WAY_OUT}"
 )
 _OTHER_BOOT: Final = f"the proof names another boot of the machine, as from another sandbox: {_WAY_OUT}"
-_OTHER_TIME: Final = (
-    "the time of the proof is not since this node has had its port. "
+EARLY_PROOF: Final = (
+    "the time of the proof is from before this node had its port. "
     f"If that goes on, the members have different clocks: {_WAY_OUT}"
 )
+"""This is usual if members start together: a proof is made before its connection."""
+_FUTURE_PROOF: Final = f"the time of the proof is in the future, so the members have different clocks: {_WAY_OUT}"
 _OTHER_ADDRESS: Final = f"the proof was made for another address than this node's, as behind a tunnel: {_WAY_OUT}"
 
 _log = Logger("zlayer_consensus.network")
@@ -75,8 +77,10 @@ class UserToken(PeerToken):
         boot, made_at, address = stamp.groups()
         if boot != self._boot:
             return _OTHER_BOOT
-        if not self._bound_at <= int(made_at) <= self._nanoseconds():
-            return _OTHER_TIME
+        if int(made_at) < self._bound_at:
+            return EARLY_PROOF
+        if int(made_at) > self._nanoseconds():
+            return _FUTURE_PROOF
         if address not in self._addresses:
             return _OTHER_ADDRESS
         return ""
