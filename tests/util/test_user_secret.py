@@ -164,6 +164,18 @@ def test_want_of_descriptors_neither_changes_the_secret_nor_makes_another(
     assert later.read() == known
 
 
+def test_secret_stays_if_the_home_cannot_be_looked_up_for_want_of_descriptors(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A service of systemd may have no ``HOME``, and ``getpwuid`` reports each failure as an unknown user."""
+    monkeypatch.delenv("HOME")
+    with monkeypatch.context() as patch:
+        patch.setattr(pwd, "getpwuid", lambda _: Mock(pw_dir=str(machine.home)))
+        known = machine.listener.read()
+    assert machine.listener.read() == known == machine.in_home.read_bytes().split()
+    assert os.listdir(machine.temporary) == []
+
+
 def test_deleted_file_is_replaced_by_a_new_secret(machine: Machine) -> None:
     former = machine.listener.read()
     machine.in_home.unlink()
