@@ -15,7 +15,9 @@ from twisted.internet.defer import Deferred
 
 from tests.kits.real_nodes.own_user import header_for
 from tests.kits.system import wait_for
+from zlayer_consensus._access.challenge import answer_challenge
 from zlayer_consensus._adapters.reactor import private_reactor
+from zlayer_consensus._util.user_secret import UserSecrets
 from zlayer_consensus.client import (
     AsyncioDriver,
     BlockingDriver,
@@ -153,3 +155,12 @@ def test_challenge_that_names_another_address_gets_no_token(listener: Listener, 
 def test_client_of_localhost_sends_the_token_to_the_address_in_the_challenge(listener: Listener, call) -> None:
     assert call(f"localhost:{listener.server_port}").status == 200
     assert listener.hosts == [f"localhost:{listener.server_port}", listener.address]
+
+
+@pytest.mark.parametrize(
+    ("called", "is_answered"),
+    [("node-1.localhost:8001", True), ("LocalHost:8001", True), ("node-1.localhost:8002", False), ("node:8001", False)],
+)
+def test_names_below_localhost_count_as_localhost(called: str, is_answered: bool) -> None:
+    answer = answer_challenge(f"http://{called}", b"127.0.0.1:8001 " + b"0" * 32, UserSecrets())
+    assert (answer and answer.url) == ("http://127.0.0.1:8001" if is_answered else None)

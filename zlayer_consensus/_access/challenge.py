@@ -50,7 +50,9 @@ def answer_challenge(url: str, challenge: bytes, secrets: UserSecrets) -> Answer
         return None
     address, port, run = found.groups()
     parts = urlsplit(url)
-    if not is_loopback(address) or parts.netloc.lower() not in (address, f"localhost:{port}"):
+    called = parts.netloc.lower()
+    is_localhost = f".{called}".endswith(f".localhost:{port}")
+    if not is_loopback(address) or not (called == address or is_localhost):
         return None
 
     if parts.scheme == "http":  # localhost has two addresses; with TLS, the certificate tells which is the node's
