@@ -7,6 +7,7 @@ from typing import Final
 
 import attrs
 
+from ...._access.challenge import CHALLENGE_HEADER
 from ...._http import ApiError, Head, HttpRequest, HttpResponse, LimitedSite, Policy, Route
 from ....daemon import Host
 from .._service import KeyValueService
@@ -43,6 +44,8 @@ def _render_error(error: ApiError, head: Head) -> HttpResponse | None:
     if wants_native(head):
         return None
     translated = _translated(error, head)
+    if CHALLENGE_HEADER in error.headers:  # etcd's text asks for a user, and this node has none
+        translated = translated._replace(detail=error.message)
     return HttpResponse(translated.status, error.header_lines, translated.body(of_stream=head.segments[1:] in _STREAMS))
 
 
