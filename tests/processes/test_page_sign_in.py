@@ -1,10 +1,13 @@
-"""The address with which ``zconsensus dev`` signs a browser in to the web page."""
+"""How a browser signs in to the web page of a node that names no clients."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.kits.applications import keys
+from tests.kits.real_nodes.deployment import request, wait_for
+from tests.kits.real_nodes.own_user import own_header
+from tests.kits.web.browser import start_browser
 from tests.kits.web.page import TOKEN, BrowserTestCase
 
 
@@ -18,3 +21,25 @@ class SignInTests(BrowserTestCase):
         self.browser.get(f"{page}#token={TOKEN}")  # only the fragment differs, so the browser loads nothing
         self.wait_until(lambda: "node-1 leads" in self.text("summary"))
         self.assertEqual(self.browser.current_url, page)
+
+    def test_token_for_one_run_goes_to_no_other_port(self) -> None:
+        """Any user can listen at the port of a member that is down."""
+        self.cluster = self.new_cluster(application=keys.NAME, anonymous=False)
+        self.cluster.start(2)
+        self.browser = start_browser(self.addCleanup)
+        node = self.cluster.nodes[1]
+        wait_for(lambda: request(int(node.client_address.rpartition(":")[2]), path="/ready")[0] == 200)
+
+        self.browser.get(f"{node.url}/ui/")
+        field = self.browser.find_element("id", "token")
+        self.wait_until(field.is_displayed)
+        self.browser.execute_script(
+            "const original = fetch; window.called = [];"
+            "window.fetch = (url, options) => (called.push(new URL(url).host), original(url, options));"
+        )
+        field.send_keys(own_header(node.client_address)["Authorization"].split()[-1] + "\n")
+        self.wait_until(lambda: "leads" in self.text("summary"))
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: self.text("verdict") == "Not connected")
+        self.assertEqual(set(self.browser.execute_script("return called")), {node.client_address})
