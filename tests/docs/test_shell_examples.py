@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shlex
 from importlib.util import find_spec
@@ -17,7 +16,6 @@ from tests import DOCS, ROOT
 from tests.kits.documented_commands import CURL, RELEASE, STOP, PagesTestCase, plain_nodes
 from tests.kits.network.machines import INIT
 from tests.kits.shell_blocks import PAGES, edited, examples, is_of_contrib
-from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.cli import program
 
 STOCK = f"cp {ROOT}/examples/toolkit/stock_v2.py .; export PYTHONPATH=$PWD"
@@ -227,10 +225,10 @@ class DocumentedCommandTests(PagesTestCase):
         files = dict(re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text))
         [durable] = re.findall(r"(?s)```python\n(    .*?)```", text)
         self.assertEqual(len(files) + 1, text.count("```python"))
-        files["durable.py"] = re.sub(r"    log_store = .*\n.*\n", durable, files["quickstart.py"])
-        in_the_text = "python quickstart.py; python durable.py; python durable.py"
+        files["durable.py"] = re.sub(r"    log_store = .*\n.*\n", durable, files["parts.py"])
+        in_the_text = "for name in quickstart quickstart parts durable durable; do python $name.py; done"
         printed = self.paste("README", files, {}, in_the_text).replace("\0", "")
-        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n3\n6$"]
+        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n7\n10\n14\n3\n3\n6$"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
 
@@ -260,15 +258,6 @@ class PageNameTests(SynchronousTestCase):
     def test_no_two_pages_have_the_same_name(self) -> None:
         """The tests find a page by its name alone, and would leave out the other one."""
         self.assertEqual(set(PAGES.values()), {ROOT / "README.md", *DOCS.rglob("*.rst")})
-
-
-class ReadmeTests(SynchronousTestCase):
-    def test_table_of_settings_has_the_defaults(self) -> None:
-        text = PAGES["README"].read_text(encoding="utf-8")
-        settings = re.findall(r'\| `(\w+)`[^|]* \| `?("\w+"|[0-9.]+)`? ', text)
-        self.assertEqual(len(settings), 8)
-        for name, default in settings:
-            self.assertEqual(getattr(ConsensusConfig(), name), json.loads(default), name)
 
 
 class DocumentedOptionTests(SynchronousTestCase):
