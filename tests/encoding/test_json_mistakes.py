@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import date, datetime, time, timedelta
+from enum import Enum, Flag
 
 import attrs
 import pytest
@@ -23,6 +24,16 @@ class Book:
     def __post_init__(self):
         if self.start.hour < 8 or self.seats < 1 or any(each.age < 18 for each in self.guests):
             raise ValueError("that cannot be booked")
+
+
+class Room(Enum):
+    SMALL = 1
+    LARGE = "l"
+
+
+class Extras(Flag):
+    CAKE = 1
+    MUSIC = 4
 
 
 BOOK = {"start": "2027-02-01T09:00:00Z", "seats": 1, "guests": [{"age": 30}]}
@@ -64,6 +75,18 @@ def test_constructor_may_convert_a_value_of_another_type():
 def test_refusal_of_a_time_has_an_example_that_is_accepted(kind):
     _, example, _ = refusal_of(kind, "soon").split('"')
     assert isinstance(declare_raft_types(kind).request_codec.from_json(example), kind)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "advice"),
+    [
+        (Room, "SMALL", 'in JSON, write one of 1, "l"'),
+        (Extras, "CAKE", "in JSON, write the sum of their numbers: CAKE = 1, MUSIC = 4"),
+        (Extras, ["CAKE"], "in JSON, write the sum of their numbers: CAKE = 1, MUSIC = 4"),
+    ],
+)
+def test_refusal_of_the_name_of_a_member_lists_the_values(kind, name, advice):
+    assert refusal_of(kind, name).endswith(advice)
 
 
 @pytest.mark.parametrize(
