@@ -14,6 +14,7 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT
 from tests.kits.web.page import TOKEN, BrowserTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus._util.histogram import BOUNDS, Histogram
+from zlayer_consensus.node._base._problems import CALLS_FAIL
 
 
 @pytest.mark.slow
@@ -54,6 +55,7 @@ class PageTests(BrowserTestCase):
             return {"full": kind == "disk_full", "problems": [{"kind": kind, "text": text, "remedy": "act"}]}
 
         full, late = problem("disk_full", "has a full disk"), problem("not_ready", "is late")
+        failure = {"kind": CALLS_FAIL.name, "subject": "All", "text": "has seen All fail", "remedy": CALLS_FAIL.remedy}
         lead, two, three = member(1, "leader"), member(2), member(3)
         for members, health, verdict, remarks in (
             ([lead, two, three], "good", "Healthy", []),
@@ -73,6 +75,8 @@ class PageTests(BrowserTestCase):
             ([lead, two, three, member(4, votes=False, **late)], "good", "Healthy",
              ["n4 is late. What to do: act"]),
             ([lead, two, member(3, **late)], "warn", "Degraded", ["n3 is late. What to do: act"]),
+            ([lead, two, member(3, problems=[failure], tracebacks=["All"])], "warn", "Degraded",
+             ["n3 has seen All fail. What to do: fix the application; the cause is in the log of n3"]),
         ):  # fmt: skip
             voters = [each["id"] for each in members if each["votes"]]
             self.assertEqual(self.judge(members, *filter(None, [voters])), [health, verdict, remarks])
@@ -206,7 +210,8 @@ class PageTests(BrowserTestCase):
         self.browser.execute_script("document.getElementById('more-events').click()")
         self.wait_until(lambda: f"node-{leader} is leader in term" in self.text("events"))
         messages = [line["message"] for line in self.browser.get_log("browser")]
-        self.assertEqual([each for each in messages if " 401 " not in each], [])
+        of_page = [each for each in messages if not each.startswith("chrome://")]  # the browser's start page logs, too
+        self.assertEqual([each for each in of_page if " 401 " not in each], [])
 
         self.check_verdicts()
         self.check_lag()

@@ -85,12 +85,13 @@ function problemsOf(member, leader) {
     .map((problem) => ({ ...problem, name, matters: votes || problem.kind !== "not_ready" }));
 }
 
-/** A remedy that names the members with the traceback, which the member that reports a problem does not know. */
+/** A remedy that names the members that have logged the cause, which the member that reports a problem does not know. */
 function remedyFor({ kind, subject, remedy }, members) {
   const names = members.filter((each) => each.status?.tracebacks?.includes(subject)).map((each) => each.name);
   if (!names.length || !WITH_TRACEBACK.includes(kind)) return remedy;
-  const steps = remedy.split("; ").filter((each) => !each.includes("traceback"));
-  return [...steps, `the traceback is in the log of ${names.join(" and of ")}`].join("; ");
+  const steps = remedy.split("; ").filter((each) => !/traceback|the cause is in/.test(each));
+  const logged = kind === "calls_fail" ? "cause" : "traceback"; // a result that cannot be sent has no traceback
+  return [...steps, `the ${logged} is in the log of ${names.join(" and of ")}`].join("; ");
 }
 
 /** One remark for each different problem, errors first. */
