@@ -220,3 +220,15 @@ def test_delayed_error_arrives_within_the_timeout_of_its_call(cluster: Cluster, 
     cluster.advance(0.004)
 
     assert errors == [NotLeader] * 100
+
+
+def test_delayed_errors_have_arrived_when_the_node_has_stopped(cluster: Cluster) -> None:
+    node = follower_of(cluster)
+    errors: list[type] = []
+    for _ in range(100):
+        node.ensure_linearizable(forward=False).addErrback(lambda failure: errors.append(failure.type))
+    assert len(errors) < 100, "some have to be delayed"
+
+    seen = cluster.wait(node.shutdown().addCallback(lambda _: list(errors)))
+
+    assert seen == [NotLeader] * 100
