@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 
 from tests.kits.applications import keys, settings
 from tests.kits.function_calls import ClusterAndCall, agent_for, count, needs_counted_python, print_budgets
-from zlayer_consensus import Application
+from zlayer_consensus import Application, Batcher, FunctionStateMachine, declare_raft_types
 from zlayer_consensus.client import ApplicationClient
 from zlayer_consensus.testing import Cluster
 
@@ -30,7 +31,25 @@ BUDGETS = {
     ("command of a client", 256): 412,
     ("query of a client", 1): 850,
     ("query of a client", 256): 206,
+    ("packed write", 64): 45,
+    ("packed write", 1000): 21,  # the count itself, so that one more call for each item fails
 }
+
+
+@dataclass(frozen=True)
+class Item:
+    data: bytes
+
+
+@dataclass(frozen=True)
+class Batch:
+    items: list[Item]
+
+
+BATCHES = Application(
+    lambda: FunctionStateMachine({}, lambda _state, batch: [len(each.data) for each in batch.items]),
+    types=declare_raft_types(Batch, list[int]),
+)
 
 
 @contextmanager
@@ -42,6 +61,11 @@ def caller(kind: str) -> Iterator[ClusterAndCall]:
             if kind.endswith("at a follower"):
                 node_id = node_id % 3 + 1
             yield machines, partial(machines.node(node_id).propose, settings.SET)
+    elif kind == "packed write":
+        with Cluster(BATCHES) as batches:
+            leader = batches.node(batches.wait_for_leader())
+            add = Batcher(lambda items: leader.propose(Batch(items)), clock=batches.clock)
+            yield batches, lambda: add(Item(bytes(100)))
     else:
         with Cluster(keys.KEYS) as cluster:
             addresses = [cluster.node().client_address]
