@@ -18,7 +18,7 @@ from twisted.web.server import Site
 import zlayer_consensus as zc
 from zlayer_consensus.network import StreamNetwork, raft_site
 
-from ._outstanding import MAX_ITEMS, Outstanding, new_command
+from ._outstanding import MAX_ITEMS, Outstanding, split_setup
 
 
 @dataclass(frozen=True)
@@ -46,8 +46,10 @@ def apply_many(total: dict[str, int], command: AddMany) -> list[int]:
 async def main(reactor: Any, setup: str, directory: str, address: str, *others: str) -> None:
     """Run the node until standard input ends.
 
-    :param setup: ``http``, ``stream``, or ``packed`` for streams and a ``Batcher``.
+    :param setup: ``http``, ``stream``, or ``packed`` for streams and a ``Batcher``; see :func:`split_setup`.
     """
+    setup, new_command = split_setup(setup)
+
     types: zc.RaftTypes[Any, Any]
     function: Callable[..., Any]
     if setup == "packed":
@@ -95,7 +97,7 @@ async def main(reactor: Any, setup: str, directory: str, address: str, *others: 
         request = json.loads(line)
         response: object
         if request:
-            response = await _propose(add, *request)
+            response = await _propose(add, new_command, *request)
         elif not joining.called:
             response = "starting"
         else:
@@ -108,7 +110,9 @@ async def _join(node: zc.ConsensusNode[Any, Any], addresses: list[str]) -> None:
     await node.wait.ready()
 
 
-def _propose(add: Callable[[Add], Deferred[int]], count: int, seconds: float) -> Deferred[dict[str, float]]:
+def _propose(
+    add: Callable[[Add], Deferred[int]], new_command: Callable[[], bytes], count: int, seconds: float
+) -> Deferred[dict[str, float]]:
     """Keep ``count`` writes in flight; fires with the summary, or with the first failure."""
     done: Deferred[dict[str, float]] = Deferred()
 

@@ -45,6 +45,11 @@ SETUPS: Final = {
     f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, in_readme=False),
     "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, in_readme=False),
     "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True, in_readme=False),
+    f"{OURS}, packed, values that compress": Setup("_from_parts", "packed:compressible", syncs=True, in_readme=False),
+    "PySyncObj, packed, values that compress": Setup("_pysyncobj", "packed:compressible", syncs=False, in_readme=False),
+    "PySyncObj, packed, values that compress, a sync": Setup(
+        "_pysyncobj", "packed-synced:compressible", syncs=True, in_readme=False
+    ),
     "hashicorp/raft (Go), with its defaults": Setup("_hashicorp", "defaults", syncs=True, forwards=False),
     "hashicorp/raft (Go), MaxAppendEntries=1024": Setup("_hashicorp", "large-batches", syncs=True, forwards=False),
 }

@@ -2,25 +2,34 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import time
 from collections.abc import Callable
 
 from ._measure import summary
 
-__all__ = ["COMMAND", "MAX_ITEMS", "Outstanding", "new_command"]
+__all__ = ["COMMAND", "MAX_ITEMS", "Outstanding", "split_setup"]
 
 COMMAND = bytes(100)
 MAX_ITEMS = 256
 """The most writes in a packed command, for each library. It is the default of ``Batcher``."""
+_NUMBERS = itertools.count()
+_VALUES: dict[str, Callable[[], bytes]] = {
+    "random": lambda: random.randbytes(len(COMMAND)),
+    "compressible": lambda: b"%0*d" % (len(COMMAND), next(_NUMBERS)),
+}
+"""Each makes the value for one write, where libraries are compared. No two writes share an object, because pickle
+writes an object only once, however often it is in a batch."""
 
 
-def new_command() -> bytes:
-    """Return the value for one write, where libraries are compared.
+def split_setup(setup: str) -> tuple[str, Callable[[], bytes]]:
+    """Return the name of a program's settings, and the function that makes the value for one write.
 
-    Each has its own, because pickle writes an object only once, however often it is in a batch.
+    :param setup: that name, for random bytes. For values that compress, ``:compressible`` follows it.
     """
-    return random.randbytes(len(COMMAND))
+    settings, _, values = setup.partition(":")
+    return settings, _VALUES[values or "random"]
 
 
 class Outstanding:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from ._outstanding import MAX_ITEMS, Outstanding, new_command
+from ._outstanding import MAX_ITEMS, Outstanding, split_setup
 
 _SHORT_PERIODS: Final[dict[str, object]] = {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002}
 _SETUPS: Final[dict[str, dict[str, object]]] = {
@@ -128,6 +128,7 @@ def _start_node(setup: str, journal: str, address: str, others: list[str]) -> An
 
 def main(setup: str, journal: str, address: str, *others: str) -> None:
     """Run the node until standard input ends."""
+    setup, new_command = split_setup(setup)
     total = _start_node(setup, journal, address, list(others))
     if setup in _PACKED:
         packer = _Packer(total.add_many)
