@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from random import Random
-from typing import Final
+from typing import Any, Final, TypeVar
 
 from tests import ROOT
 from tests.kits.applications import large_states
@@ -16,10 +17,12 @@ from zlayer_consensus import blocking
 
 from ._measure import OURS, Row, memory, summary
 
-__all__ = ["measure_large_states"]
+__all__ = ["TIMEOUT", "fill", "measure_large_states", "write_during"]
+
+_T = TypeVar("_T")
 
 _SHAPES: Final = {"frozen dataclasses": "frozen", "mutable dataclasses": "mutable", "dicts with a list": "dicts"}
-_TIMEOUT: Final = 600.0
+TIMEOUT: Final = 600.0
 
 
 def measure_large_states(directory: str, objects: int, against: str | None) -> Iterator[Row]:
@@ -33,28 +36,46 @@ def measure_large_states(directory: str, objects: int, against: str | None) -> I
 
 
 def _measure(nodes: Checkout, attribute: str, objects: int) -> Row:
-    """Fill the state, and then let one client write, one command at a time, while the leader takes a snapshot."""
-    addresses = ["{}:{}".format(*nodes.address(node)) for node in range(nodes.nodes)]
-    application, random, latencies = getattr(large_states, attribute), Random(1), list[float]()
-    with (
-        blocking.ApplicationClient(application, addresses, timeout=_TIMEOUT) as client,
-        ThreadPoolExecutor() as threads,
-    ):
+    """Fill the state, and then write while the leader takes a snapshot."""
+    fill(nodes, attribute, objects)
+
+    leader = nodes.leader()
+    take_snapshot = partial(request_json, nodes.address(leader), "/v1/snapshot", {}, TIMEOUT)
+    snapshot, writes = write_during(take_snapshot, nodes, attribute, objects)
+    if not snapshot:
+        raise ConnectionError("the leader took no snapshot")
+    return {
+        **writes,
+        "snapshot_s": writes["total_s"],
+        "size_mb": nodes.status(leader)["snapshot_bytes"] / 1e6,
+        "memory_mb": memory(nodes.pid(leader), "VmHWM"),
+    }
+
+
+def _client(nodes: Checkout, attribute: str) -> blocking.ApplicationClient[Any, Any]:
+    addresses = [node.client_address for node in nodes.processes.nodes.values()]
+    return blocking.ApplicationClient(getattr(large_states, attribute), addresses, timeout=TIMEOUT)
+
+
+def fill(nodes: Checkout, attribute: str, objects: int) -> None:
+    """Create the objects of the application that has this name in ``large_states``."""
+    with _client(nodes, attribute) as client:
         for first in range(0, objects, FILL_AT_ONCE):
             client.propose(Fill(first, min(FILL_AT_ONCE, objects - first)))
-        leader, started = nodes.leader(), time.monotonic()
-        snapshot = threads.submit(request_json, nodes.address(leader), "/v1/snapshot", {}, _TIMEOUT)
-        while not (snapshot.done() and latencies):
+
+
+def write_during(action: Callable[[], _T], nodes: Checkout, attribute: str, objects: int) -> tuple[_T, Row]:
+    """Let one client write, one command at a time, while an action runs; return its result, and the figures."""
+    random = Random(1)
+    latencies: list[float] = []
+    with _client(nodes, attribute) as client, ThreadPoolExecutor() as threads:
+        client.propose(Touch(0))  # opens the session
+
+        started = time.monotonic()
+        running = threads.submit(action)
+        while not (running.done() and latencies):
             sent = time.monotonic()
             client.propose(Touch(random.randrange(objects)))
             latencies.append(time.monotonic() - sent)
         seconds = time.monotonic() - started
-    if not snapshot.result():
-        raise ConnectionError("the leader took no snapshot")
-    return {
-        **summary(seconds, latencies),
-        "longest_s": max(latencies),
-        "snapshot_s": seconds,
-        "size_mb": nodes.status(leader)["snapshot_bytes"] / 1e6,
-        "memory_mb": memory(nodes.pid(leader), "VmHWM"),
-    }
+    return running.result(), {**summary(seconds, latencies), "longest_s": max(latencies), "total_s": seconds}

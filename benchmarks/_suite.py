@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from ._codec import measure_codec
+from ._deploy import measure_deploy
 from ._hashicorp import missing_hashicorp
 from ._large_states import measure_large_states
+from ._leases import measure_leases
 from ._libraries import LIBRARY_CALLERS, measure_libraries
 from ._log_store import measure_log_store
 from ._measure import Row
@@ -25,7 +27,7 @@ __all__ = ["TABLES", "Suite"]
 
 TABLES: Final[Mapping[str, Sequence[Column]]] = {
     "libraries": (
-        Column("library", "cluster", 46),
+        Column("library", "cluster", 47),
         Column("syncs", "syncs", 5),
         *(Column(f"{thousands(count)} at a time", f"per_second_{count}") for count in LIBRARY_CALLERS),
         Column("after kill -9 (s)", "failover_s"),
@@ -47,6 +49,25 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("snapshot (s)", "snapshot_s"),
         Column("size (MB)", "size_mb"),
         MEMORY,
+    ),
+    "deploy": (
+        Column("objects", "objects", 9),
+        CLUSTER,
+        Column("deploy (s)", "total_s"),
+        Column("stop (s)", "stop_s"),
+        Column("start (s)", "start_s"),
+        Column("status --wait (s)", "wait_s"),
+        Column("longest write (s)", "longest_s"),
+        Column("50 % (ms)", "p50_ms"),
+    ),
+    "leases": (
+        Column("leases", "leases"),
+        Column("are", "are"),
+        Column("held", "held"),
+        Column("lost", "lost"),
+        Column("writes per second", "per_second"),
+        *LATENCIES[1:3],
+        Column("leader CPU (µs)", "leader_us"),
     ),
     "log": (Column("writers", "writers"), *LATENCIES[:3]),
     "codec": (
@@ -93,6 +114,10 @@ class Suite:
                 yield from measure_toolkit(home, options.rounds, seconds / 5 if quick else seconds, options.against)
             case "states":
                 yield from measure_large_states(home, 20_000 if quick else 1_000_000, options.against)
+            case "deploy":
+                yield from measure_deploy(home, 20_000 if quick else 1_000_000, options.against)
+            case "leases":
+                yield from measure_leases(home, 1 if quick else options.rounds, seconds, quick)
             case "log":
                 yield from measure_log_store(home, options.rounds, seconds / 5 if quick else seconds)
             case "codec":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, make_dataclass
@@ -10,42 +9,14 @@ from functools import reduce
 from operator import or_
 from typing import Any, NamedTuple
 
-from twisted.internet.defer import Deferred, gatherResults
+from twisted.internet.defer import Deferred
 
 import zlayer_consensus as zc
 
+from .._jobs import pages, repeat
 from ._inputs import SHAPES, Item, value_of
 
 TIMEOUT = 120.0
-
-
-async def repeat(call: Callable[[int], Awaitable[object]], count: int, callers: int = 1) -> None:
-    """Make ``count`` calls, of which ``callers`` are in progress at a time. Each gets its number."""
-    numbers = iter(range(count))
-
-    async def caller() -> None:
-        for number in numbers:
-            await call(number)
-
-    await gatherResults([Deferred.fromCoroutine(caller()) for _ in range(callers)], consumeErrors=True)
-
-
-def _pages(*jobs: Callable[..., Awaitable[object]]) -> Callable[[Any], Any]:
-    """Return the ``resource`` of an application: a POST of arguments to a job's name runs it with the node."""
-    by_name = {job.__name__: job for job in jobs}
-
-    def resource(node: Any) -> Any:
-        from klein import Klein  # which installs a reactor
-
-        app = Klein()
-
-        @app.route("/<name>", methods=["POST"])
-        async def run(request: Any, name: str) -> str:
-            return json.dumps(await by_name[name](node, *json.load(request.content)))
-
-        return app.resource()
-
-    return resource
 
 
 # Calls that carry values of every shape
@@ -101,7 +72,7 @@ values = zc.Application(
     name="values",
     types=zc.declare_raft_types(_PUTS, client_commands=_PUTS, client_queries=_GETS),
     query=lambda state, query: value_of(query.shape, query.size, query.seed),
-    resource=_pages(send),
+    resource=pages(send),
 )
 
 
@@ -230,5 +201,5 @@ stock = zc.Application(
     name="stock",
     types=zc.declare_raft_types(Add | Fill | SetTimers, client_commands=Add, client_queries=Count),
     query=lambda state, query: state.counts.get(query.item, 0),
-    resource=_pages(write, fill, run_timers, read, read_items, write_beside),
+    resource=pages(write, fill, run_timers, read, read_items, write_beside),
 )

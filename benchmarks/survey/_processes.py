@@ -32,6 +32,12 @@ def own(function: Callable[[], object], repeats: int = 1) -> float:
     return min(times)
 
 
+def seconds_of(pid: int) -> float:
+    """Return the processor time of a running process since its start."""
+    # This is the clock that clock_getcpuclockid(3) returns. It counts all threads of the process.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def python(*arguments: object, repeats: int = 1, exit_codes: Container[int] = (0,)) -> float:
     """Return the least processor time of a Python process. Its output is discarded.
 
@@ -60,12 +66,12 @@ class Nodes:
     """Nodes with TLS, as ``zconsensus init`` sets them up. They are numbered from 1, and killed after a ``with`` block.
 
     :param directory: where their files are going to be.
-    :param application: its name in ``_applications``.
+    :param application: its name in ``_applications``, or ``MODULE:NAME``.
     :param raft: settings that differ from the defaults.
     """
 
     def __init__(self, directory: Path, application: str, count: int, **raft: object) -> None:
-        self.application = f"{__package__}._applications:{application}"
+        self.application = application if ":" in application else f"{__package__}._applications:{application}"
         self._directory = directory
         self._count = count
         self._settings = {f"ZCONSENSUS_RAFT__{name.upper()}": str(value) for name, value in raft.items()}
@@ -174,7 +180,7 @@ class Nodes:
         return data
 
     def run(self, node: int, job: str, *arguments: object) -> Any:
-        """Run a job of ``_applications`` inside a node, and return its result."""
+        """Run a job of the application inside a node, and return its result."""
         return json.loads(self.request(node, f"/app/{job}", arguments))
 
     def status(self, node: int) -> Any:
@@ -191,8 +197,7 @@ class Nodes:
 
     def seconds(self) -> float:
         """Return the processor time of the running nodes since their start."""
-        # This is the clock that clock_getcpuclockid(3) returns. It counts all threads of the process.
-        return sum(time.clock_gettime(~process.pid << 3 | 2) for process in self._processes.values())
+        return sum(seconds_of(process.pid) for process in self._processes.values())
 
     def spent(self, function: Callable[[], object]) -> float:
         """Return the processor time of all nodes, and of this process, while a function runs."""
