@@ -94,7 +94,7 @@ class Suite:
     tables = TABLES
     printed_only: Sequence[str] = ()
     """The parts that the manual does not show."""
-    measured_once: Sequence[str] = ("states", "messages")
+    measured_once: Sequence[str] = ("states", "deploy", "messages")
     """The parts with saved results that ignore ``--rounds``."""
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
