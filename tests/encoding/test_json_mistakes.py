@@ -78,15 +78,18 @@ def test_refusal_of_a_time_has_an_example_that_is_accepted(kind):
 
 
 @pytest.mark.parametrize(
-    ("kind", "name", "advice"),
+    ("kind", "value", "advice"),
     [
         (Room, "SMALL", 'in JSON, write one of 1, "l"'),
         (Extras, "CAKE", "in JSON, write the sum of their numbers: CAKE = 1, MUSIC = 4"),
         (Extras, ["CAKE"], "in JSON, write the sum of their numbers: CAKE = 1, MUSIC = 4"),
+        (list[bytes], ["hi"], "in JSON, write bytes in base64"),
+        (bytes | None, "hi", "in JSON, write bytes in base64"),
+        (Book | Guest, BOOK, 'in JSON, wrap it in its name, as in {"Book": {...}}'),
     ],
 )
-def test_refusal_of_the_name_of_a_member_lists_the_values(kind, name, advice):
-    assert refusal_of(kind, name).endswith(advice)
+def test_refusal_says_how_to_write_a_type_that_json_lacks(kind, value, advice):
+    assert refusal_of(kind, value).endswith(advice)
 
 
 @pytest.mark.parametrize(
