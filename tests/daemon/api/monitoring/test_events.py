@@ -152,6 +152,7 @@ class EventStreamTests(SynchronousTestCase):
         self.cluster.result(self.leader.remove_member(removed.node_id))
         self.cluster.result(removed.when_stopped())
         self.cluster.stop(stopped.node_id)
+        self.cluster.run(1)  # until the next poll
         self.assertTrue(all(each.wire.value().endswith(b"0\r\n\r\n") for each in watchers))
         self.assertEqual([each.take("removed") for each in watchers], [[], [{"node": removed.node_id}]])
 
