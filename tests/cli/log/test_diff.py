@@ -255,7 +255,8 @@ class DocumentTests(CliTestCase):
         for line in lines:
             seen.setdefault(line["kind"], set()).update(set(line) - {"kind"})
         self.assertEqual({}, {kind: keys - known.get(kind, set()) for kind, keys in seen.items() if keys - known[kind]})
-        self.assertEqual(set(known), set(seen) | {"leftover", "outcome", "value"})  # test_replay has the last two
+        of_replay = {"outcome", "version", "value"}  # the tests of the replay have these
+        self.assertEqual(set(known), set(seen) | {"leftover"} | of_replay)
 
 
 class ManyEntriesTests(CliTestCase):
