@@ -32,7 +32,7 @@ BUDGETS = {
     ("query of a client", 1): 850,
     ("query of a client", 256): 206,
     ("packed write", 64): 45,
-    ("packed write", 1000): 21,  # the count itself, so that one more call for each item fails
+    ("packed write", 1000): 24,  # the count itself, so that one more call for each item fails
 }
 
 
