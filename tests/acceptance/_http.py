@@ -132,7 +132,8 @@ class HttpClient:
         """
         address = self._cluster.nodes[node_id].client_address
         lines = [f"{method} {path} HTTP/1.1", f"Host: {address}"]
-        lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
+        headers = {**self._cluster.credentials(), **(headers or {})}
+        lines += [f"{name}: {value}" for name, value in headers.items()]
         if body is not None or method in ("PUT", "POST"):
             lines.append(f"Content-Length: {len(body or b'')}")
         request = "\r\n".join([*lines, "", ""]).encode("latin-1") + (body or b"")

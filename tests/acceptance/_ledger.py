@@ -45,7 +45,11 @@ class Ledger:
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
         self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
         self.client: Any = blocking.ApplicationClient(
-            self._module.application, addresses, discover=discover, timeout=_TIMEOUT
+            self._module.application,
+            addresses,
+            token=os.environ["ZCONSENSUS_TOKEN"],
+            discover=discover,
+            timeout=_TIMEOUT,
         )
 
     def append(self, item: str, timeout: float | None) -> None:

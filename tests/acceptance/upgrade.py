@@ -10,6 +10,7 @@ import atexit
 import json
 import os
 import re
+import secrets
 import shutil
 import subprocess
 import sys
@@ -279,6 +280,8 @@ def main(module: str, procedure: type[Upgrade]) -> int:
         with ThreadPoolExecutor(2) as pool:
             return int(any(list(pool.map(subprocess.call, ([*command, kind] for kind in kinds)))))
 
+    # As in production, the clients have a token, and the members have certificates.
+    os.environ["ZCONSENSUS_TOKEN"] = secrets.token_hex(32)
     former = options.former.resolve()
     return run_scenario(
         f"upgrade-{options.kind}",

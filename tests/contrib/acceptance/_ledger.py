@@ -20,6 +20,9 @@ from twisted.internet.task import deferLater
 
 import zlayer_consensus as zc
 from zlayer_consensus import blocking
+from zlayer_consensus.contrib import kv, replicated
+from zlayer_consensus.contrib.kv import blocking as kv_blocking
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 from zlayer_consensus.errors import ConsensusError
 
 if TYPE_CHECKING or __package__:
@@ -28,17 +31,6 @@ if TYPE_CHECKING or __package__:
 else:  # this is the copy
     from _ledger_client import BURSTS, keep_calling
     from _ledger_models import Entry
-
-if TYPE_CHECKING or not hasattr(zc, "Replicated"):
-    from zlayer_consensus.contrib import kv, replicated
-    from zlayer_consensus.contrib.kv import blocking as kv_blocking
-    from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
-else:  # a former version without contrib
-    from zlayer_consensus.sqlite import ReplicatedDatabase
-
-    from zlayer_consensus import kv
-
-    replicated, kv_blocking = zc, blocking
 
 _BURST, _OPEN_BURSTS = 300, 2
 
@@ -131,10 +123,11 @@ class Ledger:
         classes: dict[str, Any] = {"fields": Fields, "sqlite": Database}
         self._class: Any = classes.get(kind)
         self._kind = kind
+        token = os.environ["ZCONSENSUS_TOKEN"]
         self.client: Any = (
-            kv_blocking.KeyValueClient(addresses, discover=discover)
+            kv_blocking.KeyValueClient(addresses, token=token, discover=discover)
             if kind == "store"
-            else blocking.ApplicationClient(classes[kind], addresses, discover=discover)
+            else blocking.ApplicationClient(classes[kind], addresses, token=token, discover=discover)
         )
 
     def append(self, item: str, timeout: float | None) -> None:

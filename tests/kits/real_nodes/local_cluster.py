@@ -224,7 +224,7 @@ class LocalCluster:
             method,
             self.nodes[node_id].url + path,
             data=body,
-            headers=Headers({name: [value] for name, value in {**self._credentials(), **(headers or {})}.items()}),
+            headers=Headers({name: [value] for name, value in {**self.credentials(), **(headers or {})}.items()}),
             reactor=self._reactor,
             allow_redirects=False,
             unbuffered=True,
@@ -233,7 +233,8 @@ class LocalCluster:
         names = {name.decode().lower(): values[0].decode() for name, values in response.headers.getAllRawHeaders()}
         return response.code, names, await response.content().addTimeout(timeout, self._reactor)
 
-    def _credentials(self) -> dict[str, str]:
+    def credentials(self) -> dict[str, str]:
+        """Return the headers with which the nodes admit a request."""
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
     async def status(self, node_id: int, timeout: float = _TIMEOUT) -> dict[str, Any]:
