@@ -1,11 +1,11 @@
-"""The same state machine in this toolkit and in its peers: writes per second, and the pause after ``kill -9``."""
+"""The same state machine in this toolkit and in its peers: writes per second, and the pause when the leader fails."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -24,32 +24,30 @@ OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
 class Setup(NamedTuple):
     """The program that embeds a library, the name of its settings, and whether it syncs a write to the disk.
 
-    :param in_readme: whether the README shows it. That has each library as it comes, with one command for each write.
     :param forwards: whether a follower passes a write on to the leader.
     """
 
     module: str
     settings: str
     syncs: bool
-    in_readme: bool = True
     forwards: bool = True
 
 
 SETUPS: Final = {
     IN_PLAIN_SITE: Setup("_from_parts", "http", syncs=True),
     OVER_STREAMS: Setup("_from_parts", "stream", syncs=True),
+    f"{OURS}, the daemon with TLS": Setup("_daemon", "single", syncs=True),
     "PySyncObj, with its defaults": Setup("_pysyncobj", "defaults", syncs=False),
     "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),
     "PySyncObj, with its periods at 2 ms": Setup("_pysyncobj", "short-periods", syncs=False),
-    "PySyncObj, at 2 ms, with a sync added": Setup("_pysyncobj", "synced", syncs=True, in_readme=False),
-    f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True, in_readme=False),
-    "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False, in_readme=False),
-    "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True, in_readme=False),
-    f"{OURS}, packed, values that compress": Setup("_from_parts", "packed:compressible", syncs=True, in_readme=False),
-    "PySyncObj, packed, values that compress": Setup("_pysyncobj", "packed:compressible", syncs=False, in_readme=False),
-    "PySyncObj, packed, values that compress, a sync": Setup(
-        "_pysyncobj", "packed-synced:compressible", syncs=True, in_readme=False
-    ),
+    "PySyncObj, at 2 ms, with a sync added": Setup("_pysyncobj", "synced", syncs=True),
+    f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True),
+    f"{OURS}, the daemon with TLS, packed": Setup("_daemon", "packed", syncs=True),
+    "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False),
+    "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True),
+    f"{OURS}, packed, values that compress": Setup("_from_parts", "packed:compressible", syncs=True),
+    "PySyncObj, packed, values that compress": Setup("_pysyncobj", "packed:compressible", syncs=False),
+    "PySyncObj, packed, values that compress, a sync": Setup("_pysyncobj", "packed-synced:compressible", syncs=True),
     "hashicorp/raft (Go), with its defaults": Setup("_hashicorp", "defaults", syncs=True, forwards=False),
     "hashicorp/raft (Go), MaxAppendEntries=1024": Setup("_hashicorp", "large-batches", syncs=True, forwards=False),
 }
@@ -66,7 +64,7 @@ def measure_libraries(directory: str, rounds: int, seconds: float) -> Iterator[R
 
 
 def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, float]:
-    """Start a cluster, measure it, and kill its leader.
+    """Start a cluster, measure it, suspend its leader, and kill the next one.
 
     Only one cluster runs at a time, because an idle one that polls every 2 ms would slow the others down.
     """
@@ -77,22 +75,24 @@ def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, fl
             figures[f"per_second_{count}"] = found["per_second"]
             figures["failed"] += found.get("failed", 0)
 
-        figures["failover_s"] = _kill_leader(cluster, setup)
+        silent, figures["silent_s"] = _fail_leader(cluster, setup, cluster.suspend)
+        cluster.resume(silent)
+        _, figures["failover_s"] = _fail_leader(cluster, setup, cluster.kill)
 
     shutil.rmtree(directory)
     return figures
 
 
-def _kill_leader(cluster: Programs, setup: Setup) -> float:
-    """Return the seconds from the leader's death until a write at another node is acknowledged."""
-    if setup.forwards:
-        # A write at each node makes sure that none is still working off the earlier load.
-        for node in range(cluster.nodes):
-            cluster.propose(node, 1, 0)
+def _fail_leader(cluster: Programs, setup: Setup, fail: Callable[[int], None]) -> tuple[int, float]:
+    """Let the leader fail; return it, and the seconds until a write at another node is acknowledged."""
+    leader = cluster.leader()
+    # A write at each node makes sure that none is still working off the earlier load.
+    for node in range(cluster.nodes) if setup.forwards else [leader]:
+        cluster.propose(node, 1, 0)
 
     leader = cluster.leader()
-    killed = time.monotonic()
-    cluster.kill(leader)
+    failed = time.monotonic()
+    fail(leader)
     survivor = (leader + 1) % cluster.nodes if setup.forwards else cluster.leader()
     cluster.propose(survivor, 1, 0)
-    return time.monotonic() - killed
+    return leader, time.monotonic() - failed

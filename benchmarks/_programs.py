@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import select
+import signal
 import subprocess
 import sys
 from typing import Any, Final
@@ -33,6 +34,7 @@ class Programs(MeasuredCluster):
     def __init__(self, directory: str, module: str, setup: str) -> None:
         os.makedirs(directory)
         self._processes: list[subprocess.Popen[str]] = []
+        self._suspended: set[int] = set()
 
         # PySyncObj connects to the members with lower addresses, and waits for 5 s if one does not listen yet.
         addresses = sorted(f"127.0.0.1:{port}" for port in free_ports(self.nodes))
@@ -65,6 +67,8 @@ class Programs(MeasuredCluster):
     def _role(self, node: int) -> str:
         if self._processes[node].returncode is not None:
             return "killed"
+        if node in self._suspended:
+            return "suspended"
         return str(self._call(node, []))
 
     def propose(self, node: int, outstanding: int, seconds: float) -> Any:
@@ -86,6 +90,16 @@ class Programs(MeasuredCluster):
         """Send SIGKILL to a node's process, and wait until it has ended."""
         self._processes[node].kill()
         self._processes[node].wait()
+
+    def suspend(self, node: int) -> None:
+        """Send SIGSTOP to a node's process. To the others, it is like a machine that has fallen silent."""
+        self._suspended.add(node)
+        self._processes[node].send_signal(signal.SIGSTOP)
+
+    def resume(self, node: int) -> None:
+        """Let a suspended process continue."""
+        self._suspended.remove(node)
+        self._processes[node].send_signal(signal.SIGCONT)
 
     def stop(self) -> None:
         for process in self._processes:

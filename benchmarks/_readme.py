@@ -8,14 +8,24 @@ from typing import Any, Final
 
 from tests import ROOT
 
-from ._libraries import LIBRARY_CALLERS, SETUPS
-from ._measure import Row
+from ._libraries import LIBRARY_CALLERS
+from ._measure import OURS, Row
 
 __all__ = ["README", "contest_cells", "find_row", "readme", "with_table"]
 
 README: Final = ROOT / "README.md"
 _NOISE: Final = 0.1
 """Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
+_ROWS: Final = {
+    f"{OURS}, the daemon with TLS": f"{OURS}, the daemon with TLS",
+    f"{OURS}, the daemon with TLS, packed": "the same, with writes packed by a `Batcher`",
+    "PySyncObj, with its periods at 2 ms": "PySyncObj, tuned",
+    "PySyncObj, at 2 ms, with a sync added": "the same, with a sync added",
+    "PySyncObj, at 2 ms, packed, with a sync added": "the same, with a sync added, and packed",
+    "hashicorp/raft (Go), with its defaults": "hashicorp/raft {version} (Go)",
+    "hashicorp/raft (Go), MaxAppendEntries=1024": "the same, with its largest batches",
+}
+"""The setups that the README shows, with their titles there."""
 
 
 def readme(results: Mapping[str, Any]) -> str:
@@ -23,7 +33,8 @@ def readme(results: Mapping[str, Any]) -> str:
 
     :raises LookupError: if a result is missing.
     """
-    return with_table(README.read_text(encoding="utf-8"), _beside_libraries(results))
+    text = with_table(README.read_text(encoding="utf-8"), _beside_libraries(results))
+    return _with_time_of_a_sync(text, results)
 
 
 def with_table(text: str, lines: list[list[str]]) -> str:
@@ -42,29 +53,30 @@ def find_row(results: Mapping[str, Any], part: str, cluster: str = "", **values:
 
 
 def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
-    find_row(results, "libraries", "PySyncObj")  # without it, there is nothing to compare
-    rows = [row for row in results["libraries"]["rows"] if SETUPS[row["cluster"]].in_readme]
+    rows = [find_row(results, "libraries", setup) for setup in _ROWS]
+    [version] = re.findall(r"hashicorp/raft ([\d.]+)", results["libraries"]["about"]["versions"])
 
     headings = [
-        "A state machine on three processes, with the callers at the leader",
+        "Three nodes, with the callers at the leader",
         "Syncs to disk",
         "Writes per second: 1 caller",
         *(f"{count:,} callers" for count in LIBRARY_CALLERS[1:]),
-        "Seconds until a write after `kill -9`",
+        "Failover in seconds: `kill -9`",
+        "a silent machine",
     ]
-    return [headings, ["---"] * len(headings), *_lines_of_libraries(rows)]
-
-
-def _lines_of_libraries(rows: Sequence[Row]) -> list[list[str]]:
-    # The rows name classes, a function and a setting, which the README shows as code.
-    code = r"\b(\w+Network|Site|raft_site|\w+=\w+)\b"
     columns = [
-        [re.sub(code, r"`\1`", row["cluster"]) for row in rows],
+        [title.format(version=version) for title in _ROWS.values()],
         [row["syncs"] for row in rows],
         *(contest_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
-        contest_cells([[row["failover_s"] for row in rows]], min),
+        *(contest_cells([[row[key] for row in rows]], min) for key in ("failover_s", "silent_s")),
     ]
-    return [list(line) for line in zip(*columns, strict=True)]
+    return [headings, ["---"] * len(headings), *map(list, zip(*columns, strict=True))]
+
+
+def _with_time_of_a_sync(text: str, results: Mapping[str, Any]) -> str:
+    [taken] = re.findall(r"[\d.]+ ms", results["libraries"]["about"]["disk"])
+    [former] = re.findall(r"A sync takes [\d.]+ ms", text)
+    return text.replace(former, f"A sync takes {taken}")
 
 
 def contest_cells(contests: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:

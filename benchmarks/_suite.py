@@ -31,6 +31,7 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("syncs", "syncs", 5),
         *(Column(f"{thousands(count)} at a time", f"per_second_{count}") for count in LIBRARY_CALLERS),
         Column("after kill -9 (s)", "failover_s"),
+        Column("after SIGSTOP (s)", "silent_s"),
         Column("repeated", "failed"),
         Column("steal (%)", "steal_percent"),
     ),
