@@ -72,7 +72,7 @@ test-slow: venv ## Run the other tests: the slow ones, and those that need root,
 
 # All tests run with one further Python. With the others, only those run that depend most on its version.
 FULLY_TESTED := 3.13
-VERSION_DEPENDENT := tests/encoding tests/adapters tests/processes/test_fork.py
+VERSION_DEPENDENT := tests/encoding tests/values tests/adapters tests/processes/test_fork.py
 VERSIONS = $(shell sed -n 's/.*:: Python :: \(3\.[0-9]*\)$$/\1/p' setup.cfg)
 
 # Each gets an environment of its own. They are found on PATH and among those of pyenv, or else come from conda-forge.
