@@ -44,7 +44,7 @@ def holds_excluded(error: DomainError, *, in_any_object: bool) -> bool:
     if not has_loaded_pydantic():
         return False
 
-    values: list[Any] = [error.details]
+    values: list[Any] = [error.details, *error._in_message]
     if is_class_type(type(error)):
         values.append(error)
     seen = set()

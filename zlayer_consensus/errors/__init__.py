@@ -259,6 +259,13 @@ class RejectedError(ConsensusError):
     exit_code = ExitCode.UNAVAILABLE
 
 
+def _has_parts(value: object) -> bool:
+    """Return whether a value is a record or a container."""
+    if value is None or isinstance(value, str):
+        return False
+    return isinstance(value, (list, tuple, dict, set, frozenset)) or field_names_in(value) is not None
+
+
 class DomainError(RejectedError):
     """The application refused a committed command.
 
@@ -283,12 +290,18 @@ class DomainError(RejectedError):
     """Whether the reason is an argument, and not the name of the class. A subclass does not inherit this."""
     _was_given_reason: bool = False
     """Whether a subclass was called as if it took a reason. A node reports that when the refusal is raised."""
+    _in_message: tuple[object, ...] = ()
+    """The records and containers that were given in place of a text. The message shows their excluded fields."""
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
         cls._takes_reason = vars(cls).get("_takes_reason", False)
 
     def __init__(self, reason: str = "", message: str | None = None, details: dict[str, Any] | None = None) -> None:
+        given = tuple(each for each in (reason, message) if _has_parts(each))
+        if given:
+            self._in_message = given
+
         if not self._takes_reason:
             first = bounded_str(reason)
             reason = type(self).__name__
