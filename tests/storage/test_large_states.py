@@ -105,6 +105,20 @@ class SplittingTests(SynchronousTestCase):
         with steps_of(1):
             self.check({None, 0.5, 0.1, 7}, Any)
 
+    def test_small_value_under_a_large_key_round_trips_unless_it_has_the_wrong_type(self) -> None:
+        key = "x" * 1000
+        with steps_of(2):
+            for value in ([], [1], None):
+                self.check({key: value}, dict[str, list[int] | None])
+            error = self.assertRaises(ConversionError, machine_with({key: (1,)}, dict[str, list[int]]).snapshot)
+        self.assertIn("expected list, got tuple", str(error))
+
+    def test_item_that_is_too_large_for_a_step_is_tried_only_once(self) -> None:
+        state = [[str(number) + "é" * 1000 for number in range(30)] for _ in range(10)]
+        with steps_of(100), mock.patch.object(plain, "_encodable", wraps=plain._encodable) as converted:
+            machine_with(state).snapshot()
+        self.assertLess(converted.call_count, 2.2 * 300)
+
     def test_deepest_allowed_value_round_trips_and_a_deeper_one_is_refused(self) -> None:
         deep: Any = (1, 2, 3)
         for _ in range(62):
