@@ -113,6 +113,13 @@ class SplittingTests(SynchronousTestCase):
             error = self.assertRaises(ConversionError, machine_with({key: (1,)}, dict[str, list[int]]).snapshot)
         self.assertIn("expected list, got tuple", str(error))
 
+    def test_record_under_a_large_key_is_refused_if_it_has_more_than_its_fields(self) -> None:
+        job = Job("a")
+        vars(job)["note"] = "would be lost"
+        with steps_of(2):
+            error = self.assertRaises(ConversionError, machine_with({"x" * 1000: job}, dict[str, Job]).snapshot)
+        self.assertIn("note: it is not a field of Job", str(error))
+
     def test_item_that_is_too_large_for_a_step_is_tried_only_once(self) -> None:
         state = [[str(number) + "é" * 1000 for number in range(30)] for _ in range(10)]
         with steps_of(100), mock.patch.object(plain, "_encodable", wraps=plain._encodable) as converted:
