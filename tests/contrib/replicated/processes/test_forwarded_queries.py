@@ -48,12 +48,12 @@ def _note_run() -> None:
 
 @pytest.mark.slow
 class ForwardedQueryTests(ProcessesTestCase):
-    async def start(self) -> None:
-        await self.start_old_release()
+    async def start(self, **settings: int) -> None:
+        await self.start_old_release(**settings)
         await self.migrate()
 
-    async def start_old_release(self) -> None:
-        self.cluster = cluster = self.new_cluster({"probation": 0}, application=f"{__name__}:Files")
+    async def start_old_release(self, **settings: int) -> None:
+        self.cluster = cluster = self.new_cluster({"probation": 0, **settings}, application=f"{__name__}:Files")
         cluster.start(3)
         await cluster.wait_ready(timeout=WAIT_TIMEOUT)
 
@@ -76,14 +76,14 @@ class ForwardedQueryTests(ProcessesTestCase):
 
     async def test_large_results_are_computed_once_for_many_clients_and_for_one_batch(self) -> None:
         self.patch(_members, "SILENCE_TIMEOUT", WAIT_TIMEOUT)  # or a client would repeat a query whose result is late
-        await self.start()
-        for clients in ([self.client() for _ in range(64)], [self.client()] * 64):
+        # The results exceed the 64 MiB that may be unread between members. This setting gives the clients twice that,
+        # so that their member never drops a response, however slowly this process reads.
+        await self.start(max_proposal_bytes=16 << 20)
+        for clients in ([self.client() for _ in range(24)], [self.client()] * 24):
             self.runs.write_bytes(b"")
             sizes = await gatherResults([each.query(Files.read(4_000_000)).addCallback(len) for each in clients])
-            self.assertEqual(sizes, [4_000_000] * 64)
-            # If this process reads too slowly, the member drops responses that it has, and their queries are repeated.
-            has_dropped = (await self.cluster.status(2))["clients"]["refused"]
-            self.assertLessEqual(self.runs.stat().st_size, 250 if has_dropped else 64)
+            self.assertEqual(sizes, [4_000_000] * 24)
+            self.assertEqual(self.runs.stat().st_size, 24)
 
     async def test_live_queries_of_old_members_move_to_the_leader_after_a_migration(self) -> None:
         await self.start_old_release()
