@@ -19,6 +19,8 @@ __all__ = ["IN_PLAIN_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measur
 LIBRARY_CALLERS: Final = (1, 64, 1000)
 IN_PLAIN_SITE: Final = f"{OURS}, HttpNetwork in a plain Site"
 OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
+_SETTLE_SECONDS: Final = 4
+"""PySyncObj drops a connection that was silent for 3.5 s, so only an election soon after another one finds it open."""
 
 
 class Setup(NamedTuple):
@@ -41,13 +43,16 @@ SETUPS: Final = {
     "PySyncObj, appendEntriesUseBatch=False": Setup("_pysyncobj", "unbatched", syncs=False),
     "PySyncObj, with its periods at 2 ms": Setup("_pysyncobj", "short-periods", syncs=False),
     "PySyncObj, at 2 ms, with a sync added": Setup("_pysyncobj", "synced", syncs=True),
+    "PySyncObj, unbatched, with a sync added": Setup("_pysyncobj", "unbatched-synced", syncs=True),
     f"{OURS}, streams, packed by a Batcher": Setup("_from_parts", "packed", syncs=True),
     f"{OURS}, the daemon with TLS, packed": Setup("_daemon", "packed", syncs=True),
     "PySyncObj, at 2 ms, packed in the same way": Setup("_pysyncobj", "packed", syncs=False),
     "PySyncObj, at 2 ms, packed, with a sync added": Setup("_pysyncobj", "packed-synced", syncs=True),
+    "PySyncObj, unbatched, packed, with a sync": Setup("_pysyncobj", "unbatched-packed-synced", syncs=True),
     f"{OURS}, packed, values that compress": Setup("_from_parts", "packed:compressible", syncs=True),
     "PySyncObj, packed, values that compress": Setup("_pysyncobj", "packed:compressible", syncs=False),
     "PySyncObj, packed, values that compress, a sync": Setup("_pysyncobj", "packed-synced:compressible", syncs=True),
+    "PySyncObj, the same, but unbatched": Setup("_pysyncobj", "unbatched-packed-synced:compressible", syncs=True),
     "hashicorp/raft (Go), with its defaults": Setup("_hashicorp", "defaults", syncs=True, forwards=False),
     "hashicorp/raft (Go), MaxAppendEntries=1024": Setup("_hashicorp", "large-batches", syncs=True, forwards=False),
 }
@@ -77,6 +82,7 @@ def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, fl
 
         silent, figures["silent_s"] = _fail_leader(cluster, setup, cluster.suspend)
         cluster.resume(silent)
+        time.sleep(_SETTLE_SECONDS)
         _, figures["failover_s"] = _fail_leader(cluster, setup, cluster.kill)
 
     shutil.rmtree(directory)

@@ -14,16 +14,19 @@ from typing import Any, Final
 from ._outstanding import MAX_ITEMS, Outstanding, split_setup
 
 _SHORT_PERIODS: Final[dict[str, object]] = {"appendEntriesPeriod": 0.002, "autoTickPeriod": 0.002}
+_UNBATCHED: Final[dict[str, object]] = {"appendEntriesUseBatch": False}
 _SETUPS: Final[dict[str, dict[str, object]]] = {
     "defaults": {},
-    "unbatched": {"appendEntriesUseBatch": False},
+    "unbatched": _UNBATCHED,
+    "unbatched-synced": _UNBATCHED,
+    "unbatched-packed-synced": _UNBATCHED | {"autoTickPeriod": 0.002},  # the first writes wait for a tick
     "short-periods": _SHORT_PERIODS,
     "synced": _SHORT_PERIODS,
     "packed": _SHORT_PERIODS,
     "packed-synced": _SHORT_PERIODS,
 }
-_PACKED: Final = ("packed", "packed-synced")
-_SYNCED: Final = ("synced", "packed-synced")
+_PACKED: Final = ("packed", "packed-synced", "unbatched-packed-synced")
+_SYNCED: Final = ("synced", "packed-synced", "unbatched-synced", "unbatched-packed-synced")
 
 _Callback = Callable[[Any, int], None]
 """Gets the result of a write, and PySyncObj's code for its error, or 0."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from tests import ROOT
@@ -11,21 +11,27 @@ from tests import ROOT
 from ._libraries import LIBRARY_CALLERS
 from ._measure import OURS, Row
 
-__all__ = ["README", "contest_cells", "find_row", "readme", "with_table"]
+__all__ = ["README", "find_row", "readme", "two_digits", "with_table"]
 
 README: Final = ROOT / "README.md"
-_NOISE: Final = 0.1
-"""Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 _ROWS: Final = {
-    f"{OURS}, the daemon with TLS": f"{OURS}, the daemon with TLS",
-    f"{OURS}, the daemon with TLS, packed": "the same, with writes packed by a `Batcher`",
-    "PySyncObj, with its periods at 2 ms": "PySyncObj, tuned",
-    "PySyncObj, at 2 ms, with a sync added": "the same, with a sync added",
-    "PySyncObj, at 2 ms, packed, with a sync added": "the same, with a sync added, and packed",
-    "hashicorp/raft (Go), with its defaults": "hashicorp/raft {version} (Go)",
-    "hashicorp/raft (Go), MaxAppendEntries=1024": "the same, with its largest batches",
+    f"{OURS}, the daemon with TLS": [f"{OURS}, the daemon with TLS"],
+    "the same, with writes packed by a `Batcher`": [f"{OURS}, the daemon with TLS, packed"],
+    "PySyncObj, tuned": ["PySyncObj, with its periods at 2 ms", "PySyncObj, appendEntriesUseBatch=False"],
+    "the same, with a sync added": [
+        "PySyncObj, at 2 ms, with a sync added",
+        "PySyncObj, unbatched, with a sync added",
+    ],
+    "the same, with a sync added, and packed": [
+        "PySyncObj, at 2 ms, packed, with a sync added",
+        "PySyncObj, unbatched, packed, with a sync",
+    ],
+    "hashicorp/raft {version} (Go), tuned": [
+        "hashicorp/raft (Go), with its defaults",
+        "hashicorp/raft (Go), MaxAppendEntries=1024",
+    ],
 }
-"""The setups that the README shows, with their titles there."""
+"""The titles of the README's rows, each with the setups whose best figures it shows."""
 
 
 def readme(results: Mapping[str, Any]) -> str:
@@ -53,24 +59,24 @@ def find_row(results: Mapping[str, Any], part: str, cluster: str = "", **values:
 
 
 def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
-    rows = [find_row(results, "libraries", setup) for setup in _ROWS]
     [version] = re.findall(r"hashicorp/raft ([\d.]+)", results["libraries"]["about"]["versions"])
 
     headings = [
-        "Three nodes, with the callers at the leader",
+        "Three nodes, with the callers in the leader's process",
         "Syncs to disk",
         "Writes per second: 1 caller",
         *(f"{count:,} callers" for count in LIBRARY_CALLERS[1:]),
         "Failover in seconds: `kill -9`",
         "a silent machine",
     ]
-    columns = [
-        [title.format(version=version) for title in _ROWS.values()],
-        [row["syncs"] for row in rows],
-        *(contest_cells([[row[f"per_second_{count}"] for row in rows]], max) for count in LIBRARY_CALLERS),
-        *(contest_cells([[row[key] for row in rows]], min) for key in ("failover_s", "silent_s")),
-    ]
-    return [headings, ["---"] * len(headings), *map(list, zip(*columns, strict=True))]
+    lines = [headings, ["---"] * len(headings)]
+    for title, setups in _ROWS.items():
+        rows = [find_row(results, "libraries", setup) for setup in setups]
+        rates = [max(row[f"per_second_{count}"] for row in rows) for count in LIBRARY_CALLERS]
+        pauses = [min(row[key] for row in rows) for key in ("failover_s", "silent_s")]
+        figures = [f"{two_digits(each):,g}" for each in rates + pauses]
+        lines.append([title.format(version=version), rows[0]["syncs"], *figures])
+    return lines
 
 
 def _with_time_of_a_sync(text: str, results: Mapping[str, Any]) -> str:
@@ -79,16 +85,6 @@ def _with_time_of_a_sync(text: str, results: Mapping[str, Any]) -> str:
     return text.replace(former, f"A sync takes {taken}")
 
 
-def contest_cells(contests: Sequence[Sequence[float]], best: Callable[[list[float]], float]) -> list[str]:
-    """Return a cell for each system, with its figure in each contest: two digits, and a clear winner in bold."""
-    shown = []
-    for figures in contests:
-        rounded = [_two_digits(each) for each in figures]
-        best_two = sorted(rounded, reverse=best is max)[:2]
-        winner = best(best_two) if max(best_two) > min(best_two) * (1 + _NOISE) else None
-        shown.append([f"**{each:,g}**" if each == winner else f"{each:,g}" for each in rounded])
-    return [" / ".join(cell) for cell in zip(*shown, strict=True)]
-
-
-def _two_digits(figure: float) -> float:
+def two_digits(figure: float) -> float:
+    """Round a figure to what a summary shows of it."""
     return round(float(f"{figure:.2g}"), 2)

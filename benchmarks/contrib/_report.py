@@ -8,7 +8,7 @@ from itertools import product
 from typing import Any, Final
 
 from benchmarks._measure import OURS, Row
-from benchmarks._readme import contest_cells, find_row
+from benchmarks._readme import find_row, two_digits
 from benchmarks._report import CLUSTER, LATENCIES, MEMORY, Column
 
 from ._chart import Panel, draw
@@ -18,6 +18,8 @@ __all__ = ["CHARTS", "SUMMARIZED", "TABLES", "beside_services", "summary"]
 
 SUMMARIZED: Final = ("protocols", "requests")
 """The parts whose rows are too many for the manual, which shows only their ratios."""
+_NOISE: Final = 0.1
+"""Ratios vary by this share from run to run, so a smaller lead is not shown as one."""
 _ROLE_NAMES: Final = {"leader": "the leader", "follower": "a follower"}
 _KINDS: Final = {"put": "Puts", "get": "Gets", "mixed": "Puts and gets"}
 _COSTS: Final = (
@@ -159,12 +161,12 @@ def beside_services(results: Mapping[str, Any]) -> list[list[str]]:
 
     def of_class(call: str, way: str) -> list[str]:
         rows = find("payments", OURS, call=call, way="fields"), find("payments", "PostgreSQL", call=call, way=way)
-        return [*contest_cells([[row[f"per_second_{count}"] for row in rows] for count in (1, 256)], max), ""]
+        return [*_contest_cells([[row[f"per_second_{count}"] for row in rows] for count in (1, 256)]), ""]
 
     def of_store(kind: str) -> list[str]:
         rows = [find("callers", callers=name) for name in ("asyncio, 1 at a time", "asyncio, 256")]
         rates = [[row[f"{kind}_per_second"] / share for share in (1, float(row[f"{kind}_share"]))] for row in rows]
-        ours, theirs = contest_cells(rates, max)
+        ours, theirs = _contest_cells(rates)
         return [ours, "", theirs]
 
     peers = find("payments", "PostgreSQL"), find("requests", "etcd")
@@ -259,3 +261,14 @@ CHARTS: Final[Mapping[str, Callable[[Sequence[Row]], str]]] = {
     "kills": _draw_kills,
     "wan": _draw_wan,
 }
+
+
+def _contest_cells(contests: Sequence[Sequence[float]]) -> list[str]:
+    """Return a cell for each system, with its figure in each contest: two digits, and a clear winner in bold."""
+    shown = []
+    for figures in contests:
+        rounded = [two_digits(each) for each in figures]
+        *_, second, first = sorted(rounded)
+        winner = first if first > second * (1 + _NOISE) else None
+        shown.append([f"**{each:,g}**" if each == winner else f"{each:,g}" for each in rounded])
+    return [" / ".join(cell) for cell in zip(*shown, strict=True)]
