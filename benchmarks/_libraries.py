@@ -52,7 +52,7 @@ SETUPS: Final = {
     f"{OURS}, packed, values that compress": Setup("_from_parts", "packed:compressible", syncs=True),
     "PySyncObj, packed, values that compress": Setup("_pysyncobj", "packed:compressible", syncs=False),
     "PySyncObj, packed, values that compress, a sync": Setup("_pysyncobj", "packed-synced:compressible", syncs=True),
-    "PySyncObj, the same, packed and unbatched": Setup("_pysyncobj", "unbatched-packed-synced:compressible", syncs=True),
+    "PySyncObj, the same, packed, unbatched": Setup("_pysyncobj", "unbatched-packed-synced:compressible", syncs=True),
     "hashicorp/raft (Go), with its defaults": Setup("_hashicorp", "defaults", syncs=True, forwards=False),
     "hashicorp/raft (Go), MaxAppendEntries=1024": Setup("_hashicorp", "large-batches", syncs=True, forwards=False),
 }
