@@ -120,7 +120,7 @@ def _embedded(way: str, address: str, accounts: int) -> None:
 
     @asynccontextmanager
     async def in_twisted(reactor: Any) -> AsyncIterator[SimpleNamespace]:
-        service = zc.node_service(node_id, members, directory, InFields, reactor=reactor)
+        service = zc.node_service(node_id, members, directory, InFields, reactor=reactor, tls=tls)
         service.startService()
         await service.node.wait_for_leader(timeout=60)
         yield reads(service.node)
@@ -128,10 +128,11 @@ def _embedded(way: str, address: str, accounts: int) -> None:
 
     node_id, rows, directory = json.loads(address)
     members = [zc.InitialMember(*row) for row in rows]
+    tls = {"peer": {"insecure": True}}  # like the other members
     if way == "node_service":
         with_twisted(in_twisted)
     else:
-        with blocking.Node(node_id, members, directory, InFields) as node:
+        with blocking.Node(node_id, members, directory, InFields, tls=tls) as node:
             with_threads(nullcontext(reads(node)))
 
 
