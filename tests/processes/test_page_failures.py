@@ -146,6 +146,10 @@ class NodeTests(BrowserTestCase):
 
     def test_page_leaves_a_follower_that_is_cut_off_from_only_the_leader(self) -> None:
         self.let_lead(3)
+        # The leader has a better view, too, and the page takes the first that it gets.
+        leader = self.cluster.nodes[3].client_address
+        self.browser.execute_cdp_cmd("Network.enable", {})
+        self.browser.execute_cdp_cmd("Network.setBlockedURLs", {"urls": [f"*//{leader}/*"]})
         # Only node 1 learns that the leader's certificate is revoked.
         certificates = Path(self.cluster.certificates)
         copy = shutil.copytree(certificates, Path(self.cluster.directory, "copy"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from selenium.common.exceptions import TimeoutException
 from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.kits.real_nodes.deployment import request, wait_for
@@ -32,9 +33,11 @@ class BrowserTestCase(ProcessesTestCase):
 
     def wait_until(self, condition: Callable[[], object]) -> Any:
         """Returns the first true result of the condition."""
-        return WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(
-            lambda _: condition(), f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}"
-        )
+        try:
+            return WebDriverWait(self.browser, WAIT_TIMEOUT, 0.1).until(lambda _: condition())
+        except TimeoutException as error:
+            error.add_note(f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}")
+            raise
 
     def open(self, node_id: int, verdict: str = "Healthy") -> None:
         """Opens the page of a node. The browser keeps the token for pages of the same node."""
