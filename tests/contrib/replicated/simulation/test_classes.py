@@ -161,6 +161,7 @@ def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
 )
 def test_run_of_a_database_leaves_no_connection_behind(seed: int) -> None:
     def connections() -> int:
+        gc.unfreeze()  # as a run does; else only the second count would include what earlier tests have left
         gc.collect()
         return sum(issubclass(type(each), Writer) for each in gc.get_objects())
 
