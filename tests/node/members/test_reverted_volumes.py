@@ -68,6 +68,16 @@ class RevertedVolumeTests(SynchronousTestCase):
             self.start(2, 3)
             self.assert_writes_are_kept()
 
+    def test_writes_are_kept_if_the_network_comes_up_later(self) -> None:
+        """The greetings have failed, and would be repeated only after the election."""
+        for seed in range(4):
+            self.lose_writes(seed)
+            self.cluster.network.partition(*([self.cluster.address(each)] for each in (1, 2, 3)))
+            self.start(2, 3)
+            self.cluster.run(9.0 + seed)
+            self.cluster.network.heal()
+            self.assert_writes_are_kept()
+
     def test_writes_are_kept_without_pre_votes(self) -> None:
         for seed in range(4):
             self.lose_writes(seed, enable_prevote=False)

@@ -22,11 +22,13 @@ from ...raft import (
     ReadIndexRequest,
     Reply,
     Send,
+    VoteRequest,
 )
 from ...status import CallStatus
 from .._base._context import NodeContext, Part
 from .._driver import Driver
 from ._directory import Directory
+from ._greetings import Greetings
 from ._links import Links
 from ._peers import Peers
 
@@ -35,7 +37,14 @@ class CoreMessages(Part):
     """Chooses the timeout of each message of the core, and counts how the messages end."""
 
     def __init__(
-        self, node: NodeContext, core: RaftCore, driver: Driver, directory: Directory, links: Links, peers: Peers
+        self,
+        node: NodeContext,
+        core: RaftCore,
+        driver: Driver,
+        directory: Directory,
+        links: Links,
+        peers: Peers,
+        greetings: Greetings,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -43,6 +52,7 @@ class CoreMessages(Part):
         self._directory = directory
         self._links = links
         self._peers = peers
+        self._greetings = greetings
         self._read_index_timeouts: defaultdict[int, float] = defaultdict(float)
         """By node id: four times the longest time that the peer has recently taken to return a read index."""
         self.calls: defaultdict[int, CallStatus] = defaultdict(CallStatus)
@@ -67,6 +77,8 @@ class CoreMessages(Part):
         elif isinstance(message, ReadIndexRequest):
             call = self._ask_read_index(peer, message)
         else:
+            if isinstance(message, VoteRequest):
+                self._greetings.asking_for_vote(peer)
             call = self._peers.call(peer, message, self._config.control_timeout)
 
         # Only the round trips of heartbeats are measured.
