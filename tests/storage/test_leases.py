@@ -251,3 +251,8 @@ def test_id_that_is_a_whole_command_is_refused() -> None:
 def test_raw_responses_are_refused() -> None:
     with pytest.raises(TypeError, match="response=bytes"):
         start(response=bytes)
+
+
+def test_other_records_may_lie_deep_in_a_command() -> None:
+    item = make_dataclass("Item", [("name", str)])
+    start(commands=make_dataclass("Packed", [("lease", zc.LeaseId), ("items", list[item])]) | zc.LeaseCommand)
