@@ -16,7 +16,6 @@ from zlayer_consensus.errors import (
     NotLeader,
     OutcomeUnknown,
     OutOfOrder,
-    OutOfSpace,
     Overloaded,
 )
 from zlayer_consensus.network import ForwardedOutcome, ProposeReply, ProposeRequest, RpcReply, encode_forwarded_error
@@ -122,50 +121,6 @@ class UnknownAttemptTests(HeldRequestsTestCase):
         self.stop_holding()
         self.lose(repeated)
         self.assertEqual([self.cluster.result(call) for call in calls], ["a", "ab"])
-
-    def test_call_without_a_session_is_not_repeated(self) -> None:
-        """Full disks prevent the registration, so the cluster could not recognise a repetition."""
-        call = self.other.propose(["add", "text", "a"], frees_space=True)
-        self.refuse(self.next_request(), OutOfSpace([self.leader.node_id]))
-        self.lose(self.next_request())
-        self.failureResultOf(call, OutcomeUnknown)
-
-
-class OrderWithoutSessionTests(HeldRequestsTestCase):
-    """Full disks prevent the registration, and the request with the first call is delayed in the network."""
-
-    def send_first(self) -> tuple[Deferred[Any], Held]:
-        call = self.other.propose(["add", "text", "a"], frees_space=True, timeout=1)
-        self.refuse(self.next_request(), OutOfSpace([self.leader.node_id]))
-        return call, self.next_request()
-
-    def assert_is_not_applied_after_a_later_call(self, delayed: Held) -> None:
-        self.stop_holding()
-        self.cluster.result(self.other.propose(["add", "text", "b"], frees_space=True))
-        envelope = envelope_from(self.other, self.leader)
-        self.cluster.result(self.leader.raft_service.handle(envelope, delayed.request))
-        self.assertEqual(self.text(), "b")
-
-    def test_call_that_has_timed_out_is_not_applied_after_a_later_one(self) -> None:
-        call, delayed = self.send_first()
-        self.cluster.error(call, OutcomeUnknown)
-        self.assert_is_not_applied_after_a_later_call(delayed)
-
-    def test_cancelled_call_is_not_applied_after_a_later_one(self) -> None:
-        call, delayed = self.send_first()
-        call.cancel()
-        self.failureResultOf(call)
-        self.assert_is_not_applied_after_a_later_call(delayed)
-
-    def test_lost_call_is_not_applied_after_a_later_one_while_an_older_request_is_unanswered(self) -> None:
-        older = self.other.propose(["set", "other", ""], retry=False, timeout=20)
-        unanswered = self.next_request()
-        call, delayed = self.send_first()
-        self.lose(delayed)
-        self.cluster.error(call, OutcomeUnknown)
-        self.assert_is_not_applied_after_a_later_call(delayed)
-        self.lose(unanswered)
-        self.cluster.error(older, OutcomeUnknown)
 
 
 class UnansweredAttemptTests(HeldRequestsTestCase):

@@ -46,12 +46,13 @@ class SessionRegistration(Part):
             return self._proposal.refusal
         return self._error
 
-    def start(self) -> Deferred[Any]:
+    def start(self, frees_space: bool) -> Deferred[Any]:
         """Propose a session; fires with its id. The caller then calls :meth:`succeeded` or :meth:`failed`.
 
         So the registration counts as under way while the caller prepares for the new session.
         """
-        entry = NewEntry(SessionSettings.of(self._config).encode(is_ordered=True), EntryKind.SESSION)
+        settings = SessionSettings.of(self._config).encode(is_ordered=True)
+        entry = NewEntry(settings, EntryKind.SESSION, frees_space=frees_space)
         call = self._proposals.submit_own(entry, self._timeout)
         [self._proposal] = call.attempts
         return call.deferred
@@ -74,5 +75,5 @@ class SessionRegistration(Part):
             took = self._clock.seconds() - proposal.submitted_at
             longer = max(self._timeout, 2 * took)
             self._timeout = min(longer, _LONGEST_SECONDS)
-        elif not isinstance(error, OutOfSpace | NodeStopped):  # after these two, no call goes on waiting
+        elif not isinstance(error, OutOfSpace | NodeStopped):  # these say nothing about the calls that go on waiting
             self._error = error
