@@ -39,9 +39,6 @@ class Dataclasses(DecoratedClasses):
         is_enforced = self.declares_fields(owner) and inspect.isfunction(kind.__setattr__)
         return is_enforced and owner.__dataclass_params__.frozen and kind.__dataclass_params__.frozen
 
-    def is_sealed(self, kind: Any) -> bool:
-        return self.is_frozen(kind) and self.declares_fields(kind)  # an inherited __setattr__ protects only the fields
-
 
 def is_marker(hint: object, owner: type) -> bool:
     """Return whether an annotation in the body of a class declares no field, even before the class is decorated."""

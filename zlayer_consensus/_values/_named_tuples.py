@@ -28,9 +28,6 @@ class NamedTuples(ClassSystem):
     def is_frozen(self, _kind: Any) -> bool:
         return True
 
-    def is_sealed(self, kind: Any) -> bool:
-        return "__dict__" not in dir(kind)
-
     def only_stores(self, kind: Any) -> bool:
         return bool(kind.__bases__ == (tuple,))
 

@@ -85,10 +85,6 @@ class ClassSystem(ABC):
     def is_frozen(self, kind: Any) -> bool:
         """Return whether the fields of an instance cannot be set."""
 
-    def is_sealed(self, kind: Any) -> bool:
-        """Return whether an instance is frozen, and takes no other attributes either. Then it may be shared."""
-        return self.is_frozen(kind)
-
     def declares_fields(self, kind: Any) -> bool:
         """Return whether the body of any class declares fields of this system. Inherited ones do not count."""
         return self.owns(kind)
