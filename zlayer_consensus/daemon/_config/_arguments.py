@@ -11,7 +11,7 @@ from msgspec import UNSET
 from twisted.internet.endpoints import quoteStringArgument
 
 from ..._config.file import ConfigFileError, Sources, setting_variables
-from ..._util.addresses import address_rule
+from ..._util.addresses import address_rule, is_loopback
 from ...node import InitialMember
 from ...raft import ConsensusConfig
 from ._model import NodeConfig
@@ -32,7 +32,7 @@ def config_from_arguments(
     tables: Mapping[str, Mapping[str, Any] | None],
     *,
     embedded: bool,
-    existing: bool = False,
+    existing: bool | None = None,
     transport: object = "stream",
 ) -> NodeConfig:
     """Return the configuration for the arguments of ``node_service`` or ``run``.
@@ -84,6 +84,9 @@ def config_from_arguments(
     document["advertise"] = addresses
     document["node"] = {"id": node_id, "data_dir": os.fspath(directory), "transport": transport}
     document["cluster"] = {"members": [{"id": each.node_id, "name": each.name} | _addresses(each) for each in members]}
+    if existing is None:
+        is_trial = all(map(is_loopback, addresses.values()))
+        existing = not (is_trial or join) and any(each.client_address for each in members)
     document["cluster"]["existing"] = existing
     if join:
         document["cluster"]["join"] = list(join)
