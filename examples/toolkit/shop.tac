@@ -3,9 +3,9 @@
 import os
 
 import stock
+from klein import Klein
 from twisted.application import service, strports
 from twisted.internet import reactor
-from twisted.web.resource import Resource
 from twisted.web.server import Site
 
 import zlayer_consensus as zc
@@ -22,12 +22,17 @@ zc.install_monotonic_clock(reactor)
 application = service.Application("shop")
 
 shop = stock.application.replace(main=deliver)
-consensus = zc.node_service(
-    NUMBER, MEMBERS, f"shop{NUMBER}", shop, reactor=reactor, listen={"allow_anonymous": True}, exit_on_failure=True
-)
+consensus = zc.node_service(NUMBER, MEMBERS, f"shop{NUMBER}", shop, reactor=reactor, exit_on_failure=True)
 consensus.setServiceParent(application)
 
-root = Resource()
-root.putChild(b"cluster", consensus.resource())
-site = Site(root, parsePOSTFormSubmission=False)  # parsing a large form would block the node
+app = Klein()
+
+
+@app.route("/<item>")
+async def count(request, item):
+    await consensus.node.wait.ready(timeout=10)
+    return f"{await consensus.node.read_state(lambda stock: stock.counts.get(item, 0))}\n"
+
+
+site = Site(app.resource(), parsePOSTFormSubmission=False)  # parsing a large form would block the node
 strports.service(f"tcp:{9000 + NUMBER}:interface=127.0.0.1", site).setServiceParent(application)

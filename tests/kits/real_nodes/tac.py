@@ -26,6 +26,7 @@ class TacTestCase(TestCase):
         log = str(self.directory / f"log{number}")
         folder = ROOT / "examples" / "toolkit"
         text = (folder / "shop.tac").read_text().replace("consensus = ", f"{application}consensus = ")
+        text = text.replace("reactor=reactor", 'reactor=reactor, listen={"allow_anonymous": True}')  # for plain HTTP
         # The process is forked from a helper process, which does not have this environment.
         text = f"import sys; sys.path.append({str(folder)!r})\n{text}"
         text = text.replace('os.environ["NODE"]', "os.path.basename(__file__)[0]")
