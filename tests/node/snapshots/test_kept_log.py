@@ -8,6 +8,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster
+from zlayer_consensus.node._execution._processor import CommandProcessor
 
 DEFAULT = zc.ConsensusConfig().max_in_snapshot_log_to_keep
 SEGMENT = 16 << 10
@@ -31,28 +32,36 @@ class OlderSnapshotTests(SynchronousTestCase):
     def purged(self) -> int:
         return self.node.metrics().purged
 
-    def test_log_goes_back_to_the_older_snapshot(self) -> None:
-        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
+    def test_extra_snapshots_do_not_shorten_the_log_also_after_a_restart(self) -> None:
+        settings = {"snapshot_policy": "never", "snapshot_logs_since_last": 3 * AT_ONCE}
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1, **settings))
         first = self.write_and_save(AT_ONCE)
+        second = self.write_and_save(3 * AT_ONCE)
+        self.assertEqual(self.purged, first)
         self.write_and_save(AT_ONCE)
-        self.assertEqual(self.purged, first)
-
-    @pytest.mark.slow
-    def test_log_goes_back_to_its_start_and_then_to_the_older_snapshot_also_after_a_restart(self) -> None:
-        self.start(DiskCluster(self))
-        first = self.write_and_save()
-        self.assertEqual(self.purged, 0)
-        second = self.write_and_save()
-        self.assertEqual(self.purged, first)
         self.cluster.stop(1)
         self.node = self.cluster.make(1)
-        self.write_and_save()
+        self.write_and_save(AT_ONCE)
+        self.assertEqual(self.purged, first)
+        self.assertEqual(len([name for name in self.cluster.disks[1].list("/data/snap") if name[0].isdigit()]), 3)
+        self.write_and_save(AT_ONCE)
         self.assertEqual(self.purged, second)
 
+    def test_snapshot_that_a_start_finds_is_not_kept_forever_without_replays(self) -> None:
+        self.patch(CommandProcessor, "replays_commands", False)
+        self.start(DiskCluster(self))
+        for _ in range(2):
+            self.write_and_save(AT_ONCE)
+        self.cluster.stop(1)
+        self.node = self.cluster.make(1)
+        saved = {self.write_and_save(AT_ONCE) for _ in range(2)}
+        names = [name for name in self.cluster.disks[1].list("/data/snap") if name[0].isdigit()]
+        self.assertEqual({int(name.partition("-")[0]) for name in names}, saved)
+
     @pytest.mark.slow
-    def test_log_keeps_no_more_files_than_hold_snapshot_bytes_since_last(self) -> None:
+    def test_log_keeps_no_more_files_than_hold_twice_snapshot_bytes_since_last(self) -> None:
         limit = 10 * SEGMENT
-        self.start(cluster := DiskCluster(self, snapshot_policy="never", snapshot_bytes_since_last=limit))
+        self.start(cluster := DiskCluster(self, snapshot_policy="never", snapshot_bytes_since_last=limit // 2))
         saved = self.write_and_save(8 * DEFAULT)
         self.assertLess(0, self.purged)
         self.assertLess(self.purged, saved - DEFAULT)
