@@ -62,6 +62,13 @@ class SessionTests(SynchronousTestCase):
         self.sent[0].reply.callback("done")
         self.successResultOf(unfinished)
 
+    def test_large_reply_is_pushed_out_of_the_window_once_no_write_is_unfinished(self) -> None:
+        self.write()
+        self.sessions.got_large_reply(1)
+        self.assertEqual(self.finish_write(), (1, 2))
+        self.sent[0].reply.callback("done")
+        self.assertEqual([self.finish_write(), self.finish_write()], [(1, WINDOW + 3), (1, WINDOW + 4)])
+
     def test_write_that_an_expired_session_refuses_is_sent_in_a_new_one_with_the_time_that_is_left(self) -> None:
         write = self.write()
         self.clock.advance(4)

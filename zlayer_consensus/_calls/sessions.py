@@ -6,7 +6,7 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from itertools import count
+from itertools import count, islice
 from typing import Final, TypeVar
 
 from ..errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, SessionSequenceStale
@@ -31,6 +31,16 @@ class _Session:
         self.last = 0
         self.unfinished: set[int] = set()
         """The sequence numbers of writes in progress."""
+        self.has_large_reply = False
+
+    def next_sequence(self) -> int:
+        """Return a new number. If no write needs its reply any more, push a large one out of the window."""
+        skipped = 0
+        if self.has_large_reply and not self.unfinished:
+            self.has_large_reply = False
+            skipped = WINDOW
+        self.last = sequence = next(islice(self.sequences, skipped, None))
+        return sequence
 
     @property
     def is_full(self) -> bool:
@@ -76,12 +86,11 @@ class Sessions:
                 try:
                     await self._open(left)
                 except OutOfSpace:
-                    # A cluster with full disks registers no session, but accepts a command that frees space.
+                    # Full disks refuse a client's session. The node then sends a deletion in its own.
                     return await send(0, 0, end - seconds())
                 continue
 
-            sequence = next(session.sequences)
-            session.last = sequence
+            sequence = session.next_sequence()
             try:
                 session.unfinished.add(sequence)
                 return await send(session.number, sequence, left)
@@ -92,6 +101,12 @@ class Sessions:
                 pass  # the cluster's window is smaller than the default
             finally:
                 session.unfinished.discard(sequence)
+
+    def got_large_reply(self, number: int) -> None:
+        """Have the cluster drop a session's replies soon. They may hold deleted data, and so keep disks full."""
+        for each in self._sessions:
+            if each.number == number:
+                each.has_large_reply = True
 
     def _session_with_room(self) -> _Session | None:
         for each in self._sessions:

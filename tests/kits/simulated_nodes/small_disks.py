@@ -15,13 +15,15 @@ FREE_BYTES = 1_000_000
 
 
 def apply(state: dict[str, Any], command: Any) -> Any:
-    """``["set", key, value]`` and ``["delete", key]``."""
+    """``["set", key, value]``, ``["delete", key]``, and ``["pop", key]``, which returns the value."""
     match command:
         case ["set", key, value]:
             state[key] = value
             return len(state)
         case ["delete", key]:
             return state.pop(key, None) is not None
+        case ["pop", key]:
+            return state.pop(key)
     raise DomainError("unknown", f"{command!r}")
 
 
