@@ -159,7 +159,7 @@ def _matches(s: State, message: AppendRequest) -> bool:
     prev = message.prev
     term = s.log.term_at(prev.index)
     if prev.index <= s.commit_index and term not in (None, prev.term):
-        raise s.broken(f"the leader's entry {prev.index} has term {prev.term}, the committed one has {term}")
+        raise s.lost_by_others(f"the leader's entry {prev.index} has term {prev.term}, the committed one has {term}")
     return prev.index <= s.commit_index or term == prev.term
 
 
@@ -219,7 +219,8 @@ def snapshot_offered(s: State, sender: int, term: int, point_index: int, point_t
 
     known = s.log.term_at(point_index)
     if point_index <= s.commit_index and known not in (None, point_term):
-        raise s.broken(f"the leader's snapshot ends at {point_term}-{point_index}, committed is term {known}")  # J-86
+        what = f"the leader's snapshot ends at {point_term}-{point_index}, committed is term {known}"
+        raise s.lost_by_others(what)  # J-86
     if known == point_term and point_index > s.commit_index:
         s.verified = max(s.verified, point_index)
         follow_commit(s, point_index)  # the log has all its entries; keep the later ones (H-62)

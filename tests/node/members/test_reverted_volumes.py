@@ -78,6 +78,15 @@ class RevertedVolumeTests(SynchronousTestCase):
             self.cluster.network.heal()
             self.assert_writes_are_kept()
 
+    def test_member_with_the_last_copy_of_lost_writes_stops_and_says_so(self) -> None:
+        self.lose_writes()
+        self.cluster.stop(1)
+        self.start(2, 3)
+        self.cluster.result(self.cluster.leader().propose(["set", "d", 1]))
+        error = self.cluster.result(self.cluster.make(1).when_stopped())
+        self.assertEqual(error.exit_code, 7)
+        self.assertIn("last copy of acknowledged writes, so keep its data directory", str(error))
+
     def test_writes_are_kept_without_pre_votes(self) -> None:
         for seed in range(4):
             self.lose_writes(seed, enable_prevote=False)
@@ -157,7 +166,7 @@ class GreetingTests(NodeTestCase):
             self.assertEqual(self.greet(_encode(FAR_AHEAD), **changes), self.greet(b""), changes)
             self.assertEqual(parts(self.target).core.known_committed, self.committed, changes)
 
-    def test_greeting_without_an_entry_gets_the_initial_members_as_version_0_11_expects(self) -> None:
+    def test_greeting_without_an_entry_gets_the_initial_members(self) -> None:
         origin = self.cluster.logs[self.target.node_id].identity.origin
         for members in (b"", _encode(FAR_AHEAD)[:-1], _encode(FAR_AHEAD) + b"x"):
             self.assertEqual(self.greet(members), origin)
