@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
+from decimal import Decimal, InvalidOperation
 from typing import Any
 
-from .._encoding.plain import MAPPINGS, shown
+from .._encoding.plain import MAPPINGS, safe_repr, shown
 from .._encoding.typed.compare import contents
 
 
@@ -25,11 +27,26 @@ def difference(one: Any, other: Any, path: str = "state") -> tuple[str, str, str
             if found := difference(mine[key], theirs[key], place):
                 return found
         if list(mine) != list(theirs):
-            return f"the order of the keys of {path}", *contrast(repr(list(mine)), repr(list(theirs)))
-        # Comparing the repr distinguishes 0.0 from -0.0, and treats NaN as equal to itself.
-        if mine or (one == other if isinstance(one, set | frozenset) else repr(one) == repr(other)):
+            return f"the order of the keys of {path}", *contrast(safe_repr(list(mine)), safe_repr(list(theirs)))
+        if mine or _is_same(one, other):
             return None
-    return path, *contrast(repr(one), repr(other))
+    return path, *contrast(safe_repr(one), safe_repr(other))
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Compare two values of one type that have no parts."""
+    if isinstance(one, int | set | frozenset):
+        return bool(one == other)
+    # Comparing the repr distinguishes 0.0 from -0.0, and treats NaN as equal to itself.
+    return (isinstance(one, float | Decimal) or one == other) and safe_repr(one) == safe_repr(other)
+
+
+def are_equal(one: Any, other: Any) -> bool:
+    """Compare like ``==``, except that NaN equals NaN."""
+    with suppress(InvalidOperation):  # a signalling NaN refuses even that
+        if one == other:
+            return True
+    return difference(one, other) is None
 
 
 def _item(items: dict[Any, Any], key: Any) -> str:
@@ -38,7 +55,7 @@ def _item(items: dict[Any, Any], key: Any) -> str:
 
 def short(value: Any) -> str:
     """Return a value as text for a message."""
-    return _excerpt(repr(value), 0)
+    return _excerpt(safe_repr(value), 0)
 
 
 def contrast(one: str, other: str) -> tuple[str, str]:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import reprlib
 from copy import deepcopy
 from typing import Any
 
 from ..storage import FunctionStateMachine
+from ._difference import are_equal, short
 
 RULE = "apply must change its first argument in place, and what it returns is only the command's result"
 
@@ -32,15 +32,16 @@ class InPlaceCheck:
         if not self.unchanged:
             return
         state = machine.state
-        if state != self._initial:
+        if not are_equal(state, self._initial):
             self.unchanged = False
             self.problem = ""
             return
         # Reducers often return the pair of the new state and a result.
         for value in (result, *(result if type(result) is tuple else ())):
-            if type(value) is type(state) and value != state and (type(state) is not dict or _has_keys(value, state)):
+            is_like_state = type(value) is type(state) and (type(state) is not dict or _has_keys(value, state))
+            if is_like_state and not are_equal(value, state):
                 self.problem = (
-                    f"apply has never changed the state, but has returned {reprlib.repr(value)}, which looks like a "
+                    f"apply has never changed the state, but has returned {short(value)}, which looks like a "
                     f"new state. That has no effect: {RULE}"
                 )
 

@@ -157,7 +157,6 @@ def _migrates(application: Application, old: int, new: int) -> bool:
 def _as_json(value: object) -> Any:
     """Return a value as JSON. Nothing has checked it: a node converts a result only for its caller."""
     try:
-        repr(value)  # this refuses an integer with too many digits, as printing the JSON would
         return plain(value)
     except Exception:  # it may contain itself, and its class may raise anything
         return {"repr": safe_repr(value)}

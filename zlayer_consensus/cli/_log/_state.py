@@ -130,9 +130,25 @@ def _text(key: Any) -> str:
 
 
 def safe_repr(value: object) -> str:
-    """Return the ``repr`` of a value, or else why it has none."""
+    """Return the ``repr`` of a value, or else why it has none. An integer with too many digits is in hexadecimal."""
+    try:
+        return _repr(value)
+    except Exception as error:  # its class may raise anything
+        return f"(a value of type {type(value).__name__} cannot be shown: {type(error).__name__})"
+
+
+def _repr(value: Any) -> str:
     try:
         return repr(value)
-    except Exception as error:  # its class may raise anything, and Python limits the digits of an integer
-        problem = f"(a value of type {type(value).__name__} cannot be shown: {type(error).__name__})"
-        return hex(value) if type(value) is int else problem
+    except ValueError:
+        if type(value) is int:
+            return hex(value)
+        if isinstance(value, set | frozenset):
+            items = (_repr(item) for item in value)
+        elif type(value) in MAPPINGS:
+            items = (f"{_repr(key)}: {_repr(item)}" for key, item in contents(value))
+        elif next(contents(value), None) is not None:
+            items = (_repr(item) for _, item in contents(value))
+        else:
+            raise
+        return f"{type(value).__name__}({', '.join(items)})"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from ....storage import FunctionStateMachine, IStateDigest, IStateTimers
+from ....storage import FunctionStateMachine, IStateDigest, IStateTimers, deadline_of
 from ..._contracts._state_machine import digest_of
 
 
@@ -33,7 +33,7 @@ def summarize(machine: Any) -> Summary:
 
     :raises ConversionError: if the state of a function cannot be encoded.
     """
-    timer = (machine.next_timer(),) if IStateTimers.providedBy(machine) else ()
+    timer = (deadline_of(machine.next_timer()),) if IStateTimers.providedBy(machine) else ()
     if isinstance(machine, FunctionStateMachine):
         return Summary("state", b"".join(machine.digest_steps()), timer)
     if IStateDigest.providedBy(machine):
