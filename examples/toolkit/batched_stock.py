@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import zlayer_consensus as zc
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Add:
     item: str
     count: int

@@ -7,7 +7,7 @@ import stock_v2
 import zlayer_consensus as zc
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Item:
     count: int = 0
     sold: int = 0

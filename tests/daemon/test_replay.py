@@ -19,6 +19,8 @@ from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus.errors import ApplyFailed, CannotReplay, NoLog, TypesChanged
 from zlayer_consensus.storage import RealFileSystem, _history
 
+FEW_FOR_A_REPLAY = {"snapshot_policy": "never", "snapshot_logs_since_last": 1}
+
 
 class ReplayTests(LibraryTestCase):
     def test_plain_state_is_returned_at_the_end_or_before_an_entry(self) -> None:
@@ -111,7 +113,7 @@ class RefusalTests(LibraryTestCase):
 class RunningNodeTests(LibraryTestCase):
     def setUp(self) -> None:
         super().setUp()
-        self.start(library.tally, max_in_snapshot_log_to_keep=1)
+        self.start(library.tally, max_in_snapshot_log_to_keep=1, **FEW_FOR_A_REPLAY)
         self.lend(10)
         self.snapshot()
         self.lend(40)

@@ -20,11 +20,20 @@ from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
 from tests.kits.system import child_environment
-from zlayer_consensus._http._resolver import NamedEndpoint, Names
+from zlayer_consensus._http._resolver import NamedEndpoint, Names, loopback_addresses
 
 
 def entry(address: str, family: int = socket.AF_INET) -> tuple[Any, ...]:
     return family, socket.SOCK_STREAM, 6, "", (address, 0)
+
+
+class LoopbackAddressTests(SynchronousTestCase):
+    def test_name_is_called_only_at_its_ipv4_addresses_if_it_has_any(self) -> None:
+        """Another user could listen at the other address, and relay the members' proofs."""
+        six, four = entry("::1", socket.AF_INET6), entry("127.0.0.1")
+        for found, called in ([six, four], [four]), ([six], [six]):
+            self.patch(socket, "getaddrinfo", lambda _host, _port, found=found: found)
+            self.assertEqual(loopback_addresses("localhost", None), called)
 
 
 class ResolverTestCase(SynchronousTestCase):

@@ -232,3 +232,15 @@ def test_delayed_errors_have_arrived_when_the_node_has_stopped(cluster: Cluster)
     seen = cluster.wait(node.shutdown().addCallback(lambda _: list(errors)))
 
     assert seen == [NotLeader] * 100
+
+
+def test_delayed_errors_share_one_timer_and_keep_no_frames(cluster: Cluster) -> None:
+    timers = len(cluster.clock.getDelayedCalls())
+    refused = [cluster.node().propose(TOO_MUCH) for _ in range(500)]
+    assert len(cluster.clock.getDelayedCalls()) <= timers + 2  # the other one ends the burst
+
+    errors: list[Any] = []
+    for each in refused:
+        each.addErrback(lambda failure: errors.append(failure.value))
+    cluster.advance(SECONDS)
+    assert [(type(each), each.__traceback__) for each in errors] == [(QuotaExceeded, None)] * 500
