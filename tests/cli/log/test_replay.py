@@ -333,7 +333,7 @@ class FailureTests(ReplayTestCase):
 class RangeTests(ReplayTestCase):
     @pytest.mark.slow
     def test_replay_starts_from_the_newest_snapshot_that_precedes_the_wanted_entry(self) -> None:
-        self.start(max_in_snapshot_log_to_keep=1)
+        self.start(max_in_snapshot_log_to_keep=1, snapshot_policy="never", snapshot_logs_since_last=30)
         _, _, older, newer = ((self.lend(30), self.snapshot())[1] for _ in range(4))
         self.lend()
         for options, start in (((), newer), (("--from", newer), older), (("--before", newer), older)):
