@@ -8,9 +8,9 @@ import sys
 from collections import deque
 from dataclasses import dataclass, field
 
-from leased_process import run_process
+from twisted.internet.defer import CancelledError
 from twisted.internet.task import react
-from twisted.logger import globalLogBeginner, textFileLogObserver
+from twisted.logger import Logger, globalLogBeginner, textFileLogObserver
 
 import zlayer_consensus as zc
 from zlayer_consensus.client import ApplicationClient
@@ -103,14 +103,24 @@ def query(state, asked):
             return [result for result in state.history if result.index > after][:PAGE_SIZE]
 
 
-def run_worker(calls, name, run_job=run_process, ttl=10):
+def run_line(job, lease):
+    return zc.run_process(lease, ["/bin/sh", "-c", job])
+
+
+def run_worker(calls, name, run_job=run_line, ttl=10):
     """Run one job after the other. ``calls`` is a node or a client."""
 
     async def work(lease):
         while True:
             await calls.wait_until(HasWork())
             if run := await calls.propose(Claim(lease.id, name)):
-                exit_code = await run_job(run.job, lease)
+                try:
+                    exit_code = await run_job(run.job, lease)
+                except (CancelledError, zc.TemporaryError, zc.OutcomeUnknown):
+                    raise  # the job runs again
+                except Exception:  # it would end this worker, and then the next
+                    Logger("scheduler").failure("could not run {job!r}", job=run.job)
+                    exit_code = 255
                 await calls.propose(Finish(lease.id, exit_code))
 
     return zc.while_leased(calls, work, ttl=ttl)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from twisted.internet.defer import Deferred, fail, succeed
+from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 
+from zlayer_consensus._calls.clock_timing import ClockTiming
 from zlayer_consensus._calls.sessions import WINDOW, Sessions
 from zlayer_consensus._calls.waiting import Waiter
 from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, SessionExpired, SessionSequenceStale
@@ -91,3 +92,21 @@ class SessionTests(SynchronousTestCase):
         self.registrations = [fail(OutcomeUnknown("the reply was lost"))]
         self.failureResultOf(self.write(), DeadlineExceeded)
         self.assertEqual(self.sent, [])
+
+    def test_writes_that_are_cancelled_together_do_not_each_start_a_registration(self) -> None:
+        def register(_timeout: float) -> Deferred[int]:
+            self.registrations.append(Deferred())
+            return self.registrations[-1]
+
+        self.registrations = []
+        self.sessions = Sessions(ClockTiming(self.clock), register)
+        *cancelled, last = [self.write() for _ in range(100)]
+        for each in cancelled:
+            each.cancel()
+            self.failureResultOf(each, CancelledError)
+
+        self.clock.advance(0)
+        [_, registration] = self.registrations
+        registration.callback(1)
+        self.sent[0].reply.callback("done")
+        self.assertEqual(self.successResultOf(last), "done")

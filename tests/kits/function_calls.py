@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 import pytest
 from twisted.internet.defer import Deferred, gatherResults
-from twisted.web.client import Agent, HTTPConnectionPool
+from twisted.web.client import HTTPConnectionPool
 from twisted.web.iweb import IAgent
 
 import zlayer_consensus
@@ -35,8 +35,7 @@ Caller: TypeAlias = AbstractContextManager[ClusterAndCall]
 
 def agent_for(cluster: Cluster[Any, Any, Any]) -> IAgent:
     network, _, _ = cluster._client_arguments(None)
-    agent: IAgent = Agent.usingEndpointFactory(cluster.clock, network, HTTPConnectionPool(cluster.clock))
-    return agent
+    return network.agent(pool=HTTPConnectionPool(cluster.clock))
 
 
 @cache

@@ -12,6 +12,9 @@ RETRY_STATUSES: Final = frozenset({408, 421, 429, 502, 503, 504})
 """The HTTP statuses of the errors after which another attempt may succeed."""
 SILENCE_TIMEOUT: Final = 3.0
 """Seconds of silence after which a first attempt ends."""
+NO_ROOM: Final = "there is no room for it in the leader's reply"
+DROPPED: Final = "the node no longer keeps it"
+"""The problems of ``ResultUnavailable`` that are not in the result itself. Nodes and clients compare these texts."""
 
 
 def retry_delays() -> Iterator[float]:

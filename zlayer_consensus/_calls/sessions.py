@@ -120,6 +120,9 @@ class Sessions:
         ended, until = self._registration
         if not ended.is_set and now < until:
             await wait(self._timing, min(timeout, until - now), ended)
+            if self._session_with_room() is None:
+                # If many writes are being cancelled, each would start a registration, and its end wake all the others.
+                await wait(self._timing, 0)
             return
 
         ended = Event()

@@ -42,7 +42,7 @@ class Event(Generic[_T]):
     def __init__(self) -> None:
         self.is_set = False
         self.value: _T | None = None
-        self.waiters: dict[Waiter, None] = {}
+        self.waiters: dict[Waiter | _Callback, None] = {}
 
     def set(self, value: _T | None = None) -> None:
         """Wake all who wait, in order."""
@@ -50,6 +50,17 @@ class Event(Generic[_T]):
         self.is_set = True
         for each in list(self.waiters):
             each.wake()
+
+    def on_set(self, function: Callable[[], object]) -> None:
+        """Call a function at least once when the event is set, in the thread that does that; or now if it is set."""
+        self.waiters[_Callback(function)] = None
+        if self.is_set:
+            function()
+
+
+class _Callback:
+    def __init__(self, function: Callable[[], object]) -> None:
+        self.wake = function
 
 
 async def wait(timing: Timing, seconds: float, *events: Event[_T]) -> None:

@@ -5,6 +5,7 @@
 - ``_node``: the embedded node.
 - ``_application``, ``_cluster``: the client of an application, and the base of all clients.
 - ``_calls``, ``_member_calls``: the calls that nodes and clients share.
+- ``_leases``: work under a lease.
 """
 
 from .._util.exports import lazy_exports

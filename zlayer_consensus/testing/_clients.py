@@ -5,39 +5,45 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
 from threading import RLock
 from typing import Any, Final
 
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 from twisted.internet.interfaces import IProtocol, IReactorTime, IStreamClientEndpoint
+from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
-from twisted.web.client import URI, Agent
+from twisted.web.client import URI, Agent, HTTPConnectionPool
 from twisted.web.iweb import IAgentEndpointFactory
 from zope.interface import implementer
 
 from .. import aio, blocking
+from .._adapters.leases import Background
 from .._calls.waiting import Event, wait
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite
-from ..client import AsyncioLoop, ClusterCalls, Exchange, TreqDriver
+from ..client import ApplicationClient, AsyncioLoop, ClusterCalls, Exchange, TreqDriver
 from ..client import Response as HttpResponse
 from ..errors import ClientClosed
 from ..node import Application, ConsensusNode
 from ..raft import ConsensusConfig
 from ._calls import WAIT_SECONDS
+from ._client_process import ClientProcess
 from ._connections import Medium
 from ._sites import CLIENT, Endpoint, HttpSocket, client_site
 
 _DELAY: Final = 0.001
 """The seconds that a packet takes between a client and a node."""
+_RETRANSMISSION: Final = 0.2
+"""The seconds after which a lost packet is first sent again."""
 _STEP: Final = 0.01
 """The seconds of the cluster's time after which the other tasks of an event loop have a turn."""
 
 
-@implementer(IAgentEndpointFactory)
 class ClientNetwork:
-    """Connects clients to the nodes that are running, whatever the partitions between those.
+    """Connects clients to the nodes that are running.
 
     :param find: returns the running node with a client address, and its application; or None.
     :param run: ``run(condition, seconds)`` lets time pass until the condition holds or the time is up.
@@ -58,20 +64,35 @@ class ClientNetwork:
         self._find = find
         self._sites: dict[ConsensusNode, tuple[LimitedSite, Medium]] = {}
 
-    def agent(self) -> Agent:
-        """Return an agent that connects through this network."""
-        agent: Agent = Agent.usingEndpointFactory(self.clock, self)
+    def agent(self, process: ClientProcess | None = None, pool: HTTPConnectionPool | None = None) -> Agent:
+        """Return an agent that connects a client through this network."""
+        process = process or ClientProcess(self.clock)
+        agent: Agent = Agent.usingEndpointFactory(process, _Endpoints(partial(self._connect, process)), pool)
         return agent
 
-    def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
-        """See ``IAgentEndpointFactory``."""
-        return Endpoint(lambda factory: self._connect(uri.netloc.decode(), factory))
+    def background(self, client: Any) -> Background:
+        """Return a client for Twisted that renews the leases of another client, on the cluster's clock."""
 
-    def _connect(self, address: str, factory: Any) -> Deferred[IProtocol]:
+        def send(function: Callable[[], object]) -> None:
+            with self.lock:
+                function()
+
+        application, addresses = client._called_application, client._known.settings.addresses
+        process = client._test_process  # so that a partition of the client also stops the renewals
+        calls = ApplicationClient(process, application, addresses, clock=process, agent=self.agent(process))
+        driver = client._cluster.connection.caller.driver
+        driver.closed.on_set(calls.close)
+        return Background(calls, send, driver)
+
+    def _connect(self, process: ClientProcess, address: str, factory: Any) -> Deferred[IProtocol]:
+        if not process.reaches(address):
+            waiting: Deferred[None] = deferLater(process, 1)  # TCP tries again
+            return waiting.addCallback(lambda _: self._connect(process, address, factory))
         if (found := self._find(address)) is None:
             return fail(ConnectionRefusedError())
         site, medium = self.site(*found)
-        client = HttpSocket(medium, "client", lambda call: call(), is_server=False)
+        medium = replace(medium, carries=lambda *_: process.reaches(address))
+        client = HttpSocket(medium, "client", process.enter, is_server=False)
         server = HttpSocket(medium, address, lambda call: call(), is_server=True)
         client.peer = server
         server.peer = client
@@ -86,7 +107,7 @@ class ClientNetwork:
             medium = Medium(
                 self.clock,
                 occupy=lambda *_: 0.0,
-                delay=lambda *_: _DELAY,
+                delay=lambda _source, _target, waits: _DELAY + waits * _RETRANSMISSION,
                 carries=lambda *_: True,
                 travel=lambda _source, _target, call: self.clock.callLater(_DELAY, call),
                 sent=lambda _: None,
@@ -99,6 +120,17 @@ class ClientNetwork:
         _, medium = self._sites.pop(node)
         for each in list(medium.sockets):
             each.reset()
+
+
+@implementer(IAgentEndpointFactory)
+class _Endpoints:
+    """Makes endpoints that call ``connect(address, factory)``."""
+
+    def __init__(self, connect: Callable[[str, Any], Deferred[IProtocol]]) -> None:
+        self._connect = connect
+
+    def endpointForURI(self, uri: URI) -> IStreamClientEndpoint:
+        return Endpoint(partial(self._connect, uri.netloc.decode()))
 
 
 class _Waiter:
@@ -119,7 +151,8 @@ class _Waiter:
             if not self._blocks:
                 await asyncio.sleep(0)
             if now() == started:  # otherwise another task has moved the clock in this turn of the loop
-                self._network.run(lambda: self._is_woken, min(_STEP, max(end - started, _DELAY)))
+                with self._network.lock:
+                    self._network.run(lambda: self._is_woken, min(_STEP, max(end - started, _DELAY)))
 
     def wake(self) -> None:
         self._is_woken = True
@@ -130,12 +163,11 @@ class _Driver:
 
     background = None
 
-    def __init__(self, network: ClientNetwork, blocks: bool) -> None:
+    def __init__(self, network: ClientNetwork, process: ClientProcess, blocks: bool) -> None:
         self.closed = Event[Any]()
         self._network = network
         self._blocks = blocks
-        clock = network.clock
-        self._twisted = TreqDriver(clock, clock, None, network.agent())
+        self._twisted = TreqDriver(process, process, None, network.agent(process))
 
     def seconds(self) -> float:
         return self._network.clock.seconds()
@@ -176,12 +208,17 @@ def _limited(name: str, options: dict[str, Any]) -> dict[str, Any]:
 class BlockingClient(blocking.ApplicationClient[Request, Response]):
     """A blocking client on a :class:`ClientNetwork`. The other parameters are those of its base class."""
 
-    def __init__(self, network: ClientNetwork, *arguments: Any) -> None:
+    def __init__(self, process: ClientProcess, network: ClientNetwork, *arguments: Any) -> None:
         self._network = network
+        self._test_process = process
         super().__init__(*arguments)
 
     def _connect(self) -> ClusterCalls:
-        return ClusterCalls.connect(_Driver(self._network, blocks=True), self._known, self._timeout, lambda: None)
+        driver = _Driver(self._network, self._test_process, blocks=True)
+        return ClusterCalls.connect(driver, self._known, self._timeout, lambda: None)
+
+    def _background(self) -> Background:
+        return self._network.background(self)
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         with self._network.lock:
@@ -195,12 +232,17 @@ class BlockingClient(blocking.ApplicationClient[Request, Response]):
 class AsyncioClient(aio.ApplicationClient[Request, Response]):
     """Like :class:`BlockingClient`, for asyncio."""
 
-    def __init__(self, network: ClientNetwork, *arguments: Any) -> None:
+    def __init__(self, process: ClientProcess, network: ClientNetwork, *arguments: Any) -> None:
         self._network = network
+        self._test_process = process
         super().__init__(*arguments)
 
     def _connect(self) -> ClusterCalls:
-        return ClusterCalls.connect(_Driver(self._network, blocks=False), self._known, self._timeout, lambda: None)
+        driver = _Driver(self._network, self._test_process, blocks=False)
+        return ClusterCalls.connect(driver, self._known, self._timeout, lambda: None)
+
+    def _background(self) -> Background:
+        return self._network.background(self)
 
     async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         return await super()._call(name, *args, **_limited(name, kwargs))

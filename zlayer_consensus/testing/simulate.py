@@ -209,7 +209,7 @@ def _many(
     plans = {} if interrupted else _explain(report, scenario, options)
     if options.as_json:
         _print_json(report, elapsed, plans)
-    if report.exit_code is ExitCode.INCONCLUSIVE:
+    if report.exit_code is ExitCode.INCONCLUSIVE and report.inconclusive:
         options.say(f"Significantly more than {VACUOUS_SHARE:.0%} of the seeds are vacuous.", colour="red")
         options.say(f"Most often: {report.vacuous_reason}")
     return ExitCode.CANCELLED if interrupted else report.exit_code

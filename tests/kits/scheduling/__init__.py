@@ -1,6 +1,6 @@
 """Simulates ``examples/toolkit/scheduler.py``, with workers that hold leases in the nodes and in other processes.
 
-- ``_scenario``: the plans in which leases promise something, and the client that submits jobs.
+- ``_scenario``: the client that submits jobs.
 - ``_workers``: starts the workers, and pauses, kills and cancels them.
 - ``_calls``: their ways to the cluster.
 - ``_claims``: the checks that no job runs without its claim, and that none is lost or stays claimed.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any, Final
+from typing import Any
 
 import attrs
 
@@ -12,12 +12,9 @@ from zlayer_consensus import DomainError, GrantLease, Lease, LeaseId, RenewLease
 from zlayer_consensus.testing.simulation._base._context import Context
 from zlayer_consensus.testing.simulation._base._time import ProcessClock
 from zlayer_consensus.testing.simulation._checks._checker import Checker
+from zlayer_consensus.testing.simulation._plans._for_programs import DRIFT
 
 scheduler = example("scheduler")
-
-DRIFT: Final = 0.04
-"""How much faster or slower than real time a clock may be. With the slowest holder and the fastest leader, 2.4 % of the
-time to live are left between the loss of a lease and its end."""
 
 
 @attrs.define(eq=False)

@@ -23,9 +23,10 @@ from zlayer_consensus.testing.simulation._checks._ledger import Ledger
 from zlayer_consensus.testing.simulation._machines._cluster import SimulatedCluster
 from zlayer_consensus.testing.simulation._machines._host import Process
 from zlayer_consensus.testing.simulation._machines._working_time import WorkingTime
+from zlayer_consensus.testing.simulation._plans._for_programs import DRIFT
 
 from ._calls import LocalCalls, RemoteCalls
-from ._claims import DRIFT, Claims, Execution
+from ._claims import Claims, Execution
 
 scheduler = example("scheduler")
 _TYPES: Final = scheduler.application.types

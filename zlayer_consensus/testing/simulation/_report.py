@@ -15,6 +15,8 @@ VACUOUS_SHARE = 0.25
 
 _EXIT_CODES = {"safety": ExitCode.UNSAFE, "crash": ExitCode.CRASHED, "liveness": ExitCode.STUCK}
 _LISTED = 12
+_LEAST_PROPOSALS = 20
+"""With fewer, it may be chance that no command of a class was accepted."""
 
 
 class Report:
@@ -36,6 +38,8 @@ class Report:
         self._reasons: Counter[str] = Counter()
         self._counts: Counter[str] = Counter()
         self._seeds: Counter[str] = Counter()
+        self._proposed: Counter[str] = Counter()
+        self._accepted: set[str] = set()
         self._scenario = scenario
         self._plan = plan
 
@@ -54,6 +58,8 @@ class Report:
         self._digest ^= outcome.digest
         self._counts.update(outcome.counts)
         self._seeds.update(outcome.counts.keys())
+        self._proposed.update(outcome.proposed)
+        self._accepted |= outcome.accepted
 
     @property
     def runs(self) -> int:
@@ -66,12 +72,26 @@ class Report:
         return max(self._reasons, key=self._reasons.__getitem__, default="")
 
     @property
+    def untested(self) -> str:
+        """Names the classes of commands that were often proposed, and accepted in no run; empty if there are none.
+
+        A single run says too little: an honest scenario has commands that are rare, or mostly refused.
+        """
+        often = sorted(name for name, times in self._proposed.items() if times >= _LEAST_PROPOSALS)
+        names = ", ".join(f"{name} ({self._proposed[name]} proposals)" for name in often if name not in self._accepted)
+        if not names or self.runs < 2 or self.failures:
+            return ""
+        remedy = "If a command needs the result of an earlier one, such as an id, propose both in programs"
+        way_out = "If that is intended, list the class in always_refused"
+        return f"Not tested, because no run has applied them without a refusal: {names}. {remedy}. {way_out}"
+
+    @property
     def exit_code(self) -> ExitCode:
         """The exit code for the worst verdict."""
         for verdict, code in _EXIT_CODES.items():
             if self.verdicts[verdict]:
                 return code
-        return ExitCode.INCONCLUSIVE if self.inconclusive else ExitCode.OK
+        return ExitCode.INCONCLUSIVE if self.inconclusive or self.untested else ExitCode.OK
 
     @property
     def inconclusive(self) -> bool:
@@ -117,6 +137,8 @@ class Report:
             lines += self._table()
         if self.vacuous:
             lines.append(f"Vacuous, which proves nothing: {_listed(self.vacuous)}")
+        if self.untested:
+            lines.append(self.untested)
         for group in self.groups():
             first = group[0]
             seeds = _listed([each.seed for each in group])

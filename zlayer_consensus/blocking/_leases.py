@@ -1,0 +1,104 @@
+"""``while_leased`` and ``run_process`` for programs with ordinary, blocking calls."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import IO, Any, TypeVar, cast
+
+from .._adapters.leases import Holder, Run, run_job
+from .._adapters.process import this_process
+from .._calls.leases import lease_ended
+from .._calls.waiting import Timing, wait
+from .._util.functions import check_has_run
+from ..client import run_blocking
+from ._calls import Calls
+
+_T = TypeVar("_T")
+
+
+class Lease:
+    """A :class:`zlayer_consensus.Lease`, as the work of :func:`while_leased` gets it. Any thread can use it."""
+
+    def __init__(self, run: Run, timing: Timing) -> None:
+        """Use :func:`while_leased` instead.
+
+        :meta private:
+        """
+        self.id = run.lease.id
+        """The id, for the commands that claim something with this lease, or depend on such a claim."""
+        self.ttl = run.lease.ttl
+        """The time to live, in seconds."""
+        self._run = run
+        self._timing = timing
+
+    @property
+    def remaining(self) -> float:
+        """The seconds for which the holder can rely on the lease without another renewal; 0 unless it is alive."""
+        return self._run.lease.remaining
+
+    @property
+    def alive(self) -> bool:
+        """Whether the lease is neither lost nor given up."""
+        return self._run.lease.alive
+
+    def sleep(self, seconds: float) -> None:
+        """Let time pass, unless the lease is lost first.
+
+        :param seconds: how long. With 0, this only checks the lease.
+        :raises DomainError: ``lease_ended``, as soon as the lease is not alive. The work then starts again.
+        """
+        if self.alive:
+            run_blocking(wait(self._timing, seconds, self._run.cancelled))
+        if not self.alive or self._run.cancelled.is_set:
+            raise lease_ended(self.id, "it was lost, or given up")
+
+
+def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: float = 10) -> _T:
+    """Call ``work(lease)`` under a new lease, and again under another if that is lost; return its result.
+
+    This is :func:`zlayer_consensus.while_leased` for blocking programs. ``work`` runs in the caller's thread, while
+    the library's thread renews the lease. Nothing can cancel it, so it has to call :meth:`Lease.sleep` before each
+    outside effect, and finish that within :attr:`Lease.remaining`. After Ctrl-C, the lease runs out.
+
+    :param calls: a :class:`Node` that has started, or an :class:`ApplicationClient`.
+    :param work: an ordinary function.
+    :param ttl: the time to live in seconds, from 1 to a day.
+    :raises TypeError: if ``calls`` is anything else, or ``work`` is a coroutine function.
+    """
+    if not (issubclass(type(calls), Calls) and hasattr(calls, "_background")):
+        raise TypeError(f"this while_leased needs a blocking node or client, not {calls!r}")
+    this_process().check_may_block()
+    holder = Holder(calls._background())
+
+    async def call(run: Run) -> _T:
+        result = work(Lease(run, holder.timing))
+        check_has_run("the work", result)
+        return result
+
+    return cast("_T", run_blocking(holder.hold(call, ttl)))
+
+
+def run_process(
+    lease: Lease,
+    args: Sequence[str | os.PathLike[str]],
+    *,
+    cwd: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    stdout: IO[Any] | int | None = None,
+    stderr: IO[Any] | int | None = None,
+    grace: float = 0,
+) -> int:
+    """Run a program whose processes cannot outlive a lease; return its exit code.
+
+    This is :func:`zlayer_consensus.run_process` for blocking programs. Ctrl-C stops the job, and is raised when its
+    processes have ended.
+
+    :param lease: the lease that :func:`while_leased` has given to the work.
+    :param args, cwd, env, stdout, stderr, grace: see :func:`zlayer_consensus.run_process`, also for the errors.
+    """
+    if not isinstance(lease, Lease):
+        raise TypeError(f"this run_process needs the Lease that blocking.while_leased gives to the work, not {lease!r}")
+    this_process().check_may_block()
+    job = run_job(lease._timing, lease._run.lease, args, cwd=cwd, env=env, stdout=stdout, stderr=stderr, grace=grace)
+    return run_blocking(job)

@@ -1,0 +1,219 @@
+"""``run_process``: runs a program under a lease. This is the holder's side; ``_process_watchdog`` is the other."""
+
+from __future__ import annotations
+
+import errno
+import marshal
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import IO, Any, Final
+
+from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.interfaces import IReactorFromThreads
+
+from .._util.deferreds import for_caller
+from ..errors import OutcomeUnknown, TemporaryError
+from . import _process_watchdog
+from ._while_leased import Lease
+
+_LAUNCH: Final = "import sys; sys.path.append(sys.argv[1]); import _process_watchdog; _process_watchdog.main()"
+"""Unlike the path of a script, this also works in a zip file."""
+
+
+@for_caller
+def run_process(
+    lease: Lease,
+    args: Sequence[str | os.PathLike[str]],
+    *,
+    cwd: str | os.PathLike[str] | None = None,
+    env: Mapping[str, str] | None = None,
+    stdout: IO[Any] | int | None = None,
+    stderr: IO[Any] | int | None = None,
+    grace: float = 0,
+) -> Deferred[int]:
+    """Run a program whose processes cannot outlive a lease; fires with its exit code.
+
+    No process of the job runs after the lease can have run out, even if this process is killed or paused, or gets
+    SIGTERM together with all its descendants. All of them have ended before the Deferred fires, also after a
+    cancellation. :ref:`leased-processes` lists what is out of reach.
+
+    The job ends with its first process, and what that leaves behind is stopped. The exit code is negative if a signal
+    from elsewhere has ended that process. The job has no input and no terminal.
+
+    :param lease: the lease that :func:`while_leased` has given to the work.
+    :param args: the program and its arguments. No shell reads them.
+    :param cwd: the job's working directory; by default, that of this process.
+    :param env: all variables of the job's environment; by default, those of this process.
+    :param stdout: an open file, a descriptor or ``subprocess.DEVNULL``; by default, the output of this process.
+    :param stderr: the same, or ``subprocess.STDOUT``.
+    :param grace: the seconds between SIGTERM and SIGKILL for a job that has to stop, up to a third of the lease's
+        ``ttl``. If renewals fail, they begin that long before the lease is lost. With 0, there is no SIGTERM.
+    :raises OSError: if the program cannot be started, as ``subprocess`` raises it.
+    :raises OutcomeUnknown: if the job was stopped without a cancellation, whatever its exit code was. From then on,
+        this process refuses commands with the lease, so the job runs again even if the work catches the error.
+    :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python. The lease is then
+        refused, too.
+    :raises RuntimeError: under the clock of a test, outside the reactor's thread, or in a frozen executable.
+    """
+    if not isinstance(lease, Lease):
+        raise TypeError(f"this run_process needs the Lease of Twisted's while_leased, not {lease!r}")
+    if not 0 <= grace <= lease.ttl / 3:
+        raise ValueError(f"grace must be from 0 to a third of the lease's ttl of {lease.ttl:g} s, not {grace!r}")
+    if subprocess.PIPE in (stdout, stderr):
+        raise ValueError("nothing would read a pipe; give run_process an open file")
+    request = _request(args, cwd, env, grace)
+
+    reactor = lease._real_reactor
+    if reactor is None:
+        raise RuntimeError("a real process cannot follow the clock of a test; replace the call of run_process there")
+    if threading.get_ident() != lease._thread:
+        raise RuntimeError("call run_process in the thread of the reactor; with asyncio, use aio.run_process")
+    if getattr(sys, "frozen", False):
+        raise RuntimeError("run_process needs a Python interpreter, but sys.executable is this program")
+
+    job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd))
+    try:
+        job.start(request, stdout, stderr)
+    except OSError as error:
+        if error.errno == errno.EBADF:  # of stdout or stderr
+            raise
+        lease._is_interrupted = True  # or this worker would fail one job after the other
+        raise TemporaryError(f"the watchdog for {args[0]} cannot start: {error}") from error
+    return job
+
+
+def _request(
+    args: Sequence[str | os.PathLike[str]],
+    cwd: str | os.PathLike[str] | None,
+    env: Mapping[str, str] | None,
+    grace: float,
+) -> bytes:
+    """Return the job as the watchdog reads it. So its environment neither affects the watchdog, nor shows in ``ps``."""
+
+    def encode(text: str | os.PathLike[str]) -> bytes:
+        data = os.fsencode(text)
+        if b"\0" in data:
+            raise ValueError("the arguments, cwd and env of a process cannot contain NUL")
+        return data
+
+    if isinstance(args, str | bytes) or not isinstance(args, Sequence):
+        raise TypeError('args is a list, such as ["ls", "-l"]; for a line of the shell, it is ["/bin/sh", "-c", line]')
+    if not args:
+        raise ValueError("args must begin with the program")
+    if any("=" in name for name in env or ()):
+        raise ValueError("the name of a variable cannot contain =")
+
+    directory = None if cwd is None else encode(cwd)
+    variables = None if env is None else {encode(name): encode(value) for name, value in env.items()}
+    return marshal.dumps(([encode(each) for each in args], directory, variables, float(grace)))
+
+
+class _Job(Deferred[int]):
+    """Fires when the watchdog has exited, and not earlier if it is cancelled."""
+
+    def __init__(self, lease: Lease, reactor: IReactorFromThreads, program: str, cwd: str | None) -> None:
+        super().__init__()
+        self._lease = lease
+        self._reactor = reactor
+        self._program = program
+        self._cwd = cwd
+        self._is_cancelled = False
+
+    def start(self, request: bytes, stdout: IO[Any] | int | None, stderr: IO[Any] | int | None) -> None:
+        """Start the watchdog, and a thread that waits for it. ``spawnProcess`` would need the main thread's SIGCHLD."""
+        command = [sys.executable, "-S", "-P", "-c", _LAUNCH, os.path.dirname(_process_watchdog.__file__)]
+        self._channel, theirs = socket.socketpair()
+        try:
+            with theirs:
+                for end in (self._channel, theirs):
+                    end.setblocking(True)  # in spite of socket.setdefaulttimeout
+                watchdog = subprocess.Popen(
+                    command, stdin=theirs.fileno(), stdout=stdout, stderr=stderr, start_new_session=True
+                )
+            threading.Thread(target=self._wait, args=[watchdog], name="zconsensus-job", daemon=True).start()
+        except BaseException:
+            self._channel.close()  # a watchdog then exits without a job
+            raise
+
+        # Together, because the watchdog starts no job without a deadline. Only a huge request has to wait for it.
+        with suppress(OSError):
+            self._channel.sendall(request + self._deadline())
+        self._lease._jobs.add(self._send_deadline)
+        self._unsubscribe = self._lease._ended.subscribe(self._stop)
+
+    def cancel(self) -> None:
+        """Stop the job."""
+        if self.called:
+            super().cancel()
+        else:
+            self._is_cancelled = True
+            self._stop()
+
+    def _deadline(self) -> bytes:
+        now = _process_watchdog.now()  # first, so that a pause of this process cannot make the deadline later
+        return b"%f\n" % (now + self._lease.remaining)
+
+    def _send_deadline(self) -> None:
+        with suppress(OSError):  # the watchdog has exited, or is to stop by the deadline that it has
+            self._channel.send(self._deadline(), socket.MSG_DONTWAIT)
+
+    def _stop(self) -> None:
+        self._send_deadline()  # if the lease is lost, there is no time for a grace
+        with suppress(OSError):
+            self._channel.shutdown(socket.SHUT_WR)  # unlike close, this works although a forked child has the socket
+
+    def _wait(self, watchdog: subprocess.Popen[bytes]) -> None:
+        """Read the report of the watchdog when that has exited. This runs in the thread."""
+        watchdog_code = watchdog.wait()
+        lines: list[str] = []
+        with suppress(OSError):
+            lines = self._channel.recv(4096, socket.MSG_DONTWAIT).decode().splitlines()
+        report = {word: int(number) for word, number in map(str.split, lines)}
+
+        has_deserted = report.keys() == {"started"}
+        if has_deserted:
+            _kill_group(report["started"])
+        self._reactor.callFromThread(self._conclude, report, watchdog_code, has_deserted)
+
+    def _conclude(self, report: dict[str, int], watchdog_code: int, has_deserted: bool) -> None:
+        self._unsubscribe()
+        self._channel.close()
+        if not has_deserted:  # otherwise, nobody knows when the processes end, so the lease has to run out
+            self._lease._jobs.remove(self._send_deadline)
+
+        if self._is_cancelled:
+            self.errback(CancelledError())
+        elif "exited" in report:
+            self.callback(report["exited"])
+        else:
+            self.errback(self._error(report, watchdog_code))
+
+    def _error(self, report: dict[str, int], watchdog_code: int) -> Exception:
+        for word, path in (("no_program", self._program), ("no_directory", self._cwd)):
+            if word in report:
+                return OSError(report[word], os.strerror(report[word]), path)
+
+        self._lease._is_interrupted = True
+        if watchdog_code > 0 and "started" not in report:
+            return TemporaryError(f"the watchdog for {self._program} cannot start; see the job's stderr")
+        if "stopped" not in report:
+            cause = "its watchdog was killed, or has failed"
+        elif report["stopped"]:
+            cause = f"its watchdog has got {signal.Signals(report['stopped']).name}"
+        else:
+            cause = "its lease was ending"
+        return OutcomeUnknown(f"{self._program} was stopped because {cause}")
+
+
+def _kill_group(group: int) -> None:
+    """Kill the job of a dead watchdog, and collect its processes, which are children of this one if it is process 1."""
+    with suppress(OSError):
+        os.killpg(group, signal.SIGKILL)
+        while True:
+            os.waitpid(-group, 0)

@@ -1,0 +1,217 @@
+"""The process that runs a job of ``run_process``, and ends it in time even if the lease's holder is dead or paused.
+
+It is loaded without its package, and imports only the standard library, because one starts for each job. It leads a
+session of its own, so no signal for the holder's process group reaches it. Its standard input is a socket:
+
+- The holder sends the job with :mod:`marshal`, and then a line with each new deadline, which is a time of :func:`now`.
+  The end of the stream tells the watchdog to stop the job.
+- The watchdog sends lines of a word and a number. ``started PID`` comes before the program runs. When no process is
+  left, it sends ``exited CODE``, ``stopped SIGNAL``, ``no_program ERRNO`` or ``no_directory ERRNO``, and exits. The
+  signal is the one that the watchdog itself has got, or 0.
+"""
+
+import fcntl
+import marshal
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from io import BufferedReader
+
+_STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
+_LONGEST_SLEEP_SECONDS = 0.1
+"""A timeout does not count the time for which the machine is suspended."""
+_END_POLL_SECONDS = 0.01
+
+
+def now() -> float:
+    """Return the seconds of a clock that all processes share, and that runs on while the machine is suspended."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+class _Posix:
+    """What every system offers: the job is one process group."""
+
+    def tie_to_watchdog(self) -> None:
+        """Have this process group killed if the watchdog dies. This is called in the job's first process."""
+
+    def groups(self, job: int) -> set[int]:
+        """Return the job's process groups. There is none only if it has no process left."""
+        try:
+            os.killpg(job, 0)
+        except ProcessLookupError:
+            return set()
+        except PermissionError:
+            pass  # its processes belong to another user
+        return {job}
+
+
+class _Linux(_Posix):
+    """Also finds the processes that have left the group. A cgroup or a namespace would need privileges."""
+
+    _PR_SET_CHILD_SUBREAPER = 36
+
+    @staticmethod
+    def is_available() -> bool:
+        """Return whether ``/proc`` lists children, and by the ids of this process's namespace."""
+        return os.path.exists("/proc/thread-self/children") and os.readlink("/proc/self") == str(os.getpid())
+
+    def __init__(self) -> None:
+        import ctypes
+
+        # From now on, each orphan of the job becomes a child of the watchdog.
+        if ctypes.CDLL(None).prctl(self._PR_SET_CHILD_SUBREAPER, *map(ctypes.c_ulong, (1, 0, 0, 0))):
+            raise RuntimeError("the system has refused PR_SET_CHILD_SUBREAPER")
+        self._pipe = os.pipe()
+        """Only the watchdog keeps it open. When one end is closed, the kernel signals the owner of the other."""
+
+    def tie_to_watchdog(self) -> None:
+        for end in self._pipe:
+            fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+    def groups(self, job: int) -> set[int]:
+        groups = set()
+        processes = self._children(os.getpid())
+        while processes:
+            process = processes.pop()
+            with suppress(OSError):  # it has just ended; its children are found the next time, as orphans
+                groups.add(os.getpgid(process))
+                processes += self._children(process)
+        return groups
+
+    def _children(self, process: int) -> list[int]:
+        children: list[int] = []
+        for thread in os.listdir(f"/proc/{process}/task"):
+            with open(f"/proc/{process}/task/{thread}/children", "rb") as file:
+                children += map(int, file.read().split())
+        return children
+
+
+class _Watchdog:
+    """Runs one job."""
+
+    def __init__(self, holder: BufferedReader, grace: float) -> None:
+        self._holder = holder
+        self._grace = grace
+        self._system = _Linux() if _Linux.is_available() else _Posix()
+        self._deadline = 0.0
+        """When the job must have got SIGKILL."""
+        self._signal = 0
+        self._exit_code: int | None = None
+
+        self._signals, wakeup = os.pipe()
+        os.set_blocking(wakeup, False)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        for number in _STOP_SIGNALS:  # a supervisor may signal all processes of a service
+            signal.signal(number, self._note_signal)
+        signal.pthread_sigmask(signal.SIG_SETMASK, ())  # the holder's thread may have blocked some
+
+    def run(self, arguments: list[bytes], cwd: bytes | None, env: dict[bytes, bytes] | None) -> str:
+        """Return the last line for the holder, once the job has no process left."""
+        if not self._seconds_left():
+            return f"stopped {self._signal}"
+        try:
+            job = subprocess.Popen(
+                arguments,
+                stdin=subprocess.DEVNULL,
+                cwd=cwd,
+                env=env,
+                process_group=0,
+                preexec_fn=self._prepare_job,  # noqa: PLW1509 - the watchdog has no threads
+            )
+        except OSError as error:
+            is_directory = cwd is not None and error.filename == cwd
+            return f"{'no_directory' if is_directory else 'no_program'} {error.errno}"
+
+        try:
+            return self._watch(job.pid)
+        finally:
+            self._end_processes(job.pid)
+            job.returncode = 0  # it was collected, which Popen does not know
+
+    def _prepare_job(self) -> None:
+        self._system.tie_to_watchdog()
+        _report(self._holder, f"started {os.getpid()}")
+
+    def _note_signal(self, number: int, _frame: object) -> None:
+        self._signal = number
+
+    def _seconds_left(self) -> float:
+        """Return for how long the job may go on before its grace begins, by the newest deadline."""
+        try:
+            while lines := self._holder.read():  # a write as short as a line arrives whole
+                self._deadline = float(lines.split()[-1])
+        except ConnectionResetError:  # the holder has died
+            return 0
+
+        is_dismissed = lines is not None  # None means that more may come
+        if is_dismissed or self._signal:
+            return 0
+        return max(0, self._deadline - self._grace - now())
+
+    def _watch(self, job: int) -> str:
+        while True:
+            # In this order, because the job may have exited on a signal that the watchdog has got, too.
+            self._collect(job)
+            seconds = self._seconds_left()
+            if not seconds:
+                return f"stopped {self._signal}"
+            if self._exit_code is not None:
+                return f"exited {self._exit_code}"
+
+            descriptors = [self._holder.fileno(), self._signals]
+            ready, _, _ = select.select(descriptors, [], [], min(seconds, _LONGEST_SLEEP_SECONDS))
+            if self._signals in ready:
+                os.read(self._signals, 4096)
+
+    def _collect(self, job: int) -> None:
+        """Collect the children that have ended, and note the exit code of the job's first process."""
+        with suppress(ChildProcessError):
+            while True:
+                child, status = os.waitpid(-1, os.WNOHANG)
+                if not child:
+                    return
+                if child == job:
+                    self._exit_code = os.waitstatus_to_exitcode(status)
+
+    def _end_processes(self, job: int) -> None:
+        kill_at = min(now() + self._grace, self._deadline)
+        warned: set[int] = set()
+        while groups := self._system.groups(job):
+            if now() >= kill_at:
+                _signal_groups(groups, signal.SIGKILL)
+            else:
+                _signal_groups(groups - warned, signal.SIGTERM)
+                _signal_groups(groups - warned, signal.SIGCONT)  # a stopped process would not act on SIGTERM
+                warned |= groups
+
+            time.sleep(_END_POLL_SECONDS)
+            self._collect(job)
+
+
+def _signal_groups(groups: set[int], number: int) -> None:
+    for group in groups:
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(group, number)
+
+
+def _report(holder: BufferedReader, line: str) -> None:
+    with suppress(OSError):  # the holder is dead
+        os.write(holder.fileno(), f"{line}\n".encode())
+
+
+def main() -> None:
+    """Run the watchdog."""
+    with open(os.dup(0), "rb") as holder:  # in the job's first process, descriptor 0 is replaced before it reports
+        try:
+            arguments, cwd, env, grace = marshal.load(holder)
+        except EOFError:
+            sys.exit()
+        os.set_blocking(holder.fileno(), False)
+        _report(holder, _Watchdog(holder, grace).run(arguments, cwd, env))
