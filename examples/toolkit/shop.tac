@@ -18,7 +18,6 @@ async def deliver(node):
     print("apples in stock:", await node.propose(stock.Add("apple", 1)))
 
 
-zc.install_monotonic_clock(reactor)
 application = service.Application("shop")
 
 shop = stock.application.replace(main=deliver)

@@ -8,6 +8,7 @@ from typing import Any
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
+from .._util.clock import monotonic
 from ..errors import StorageFailed
 from ..node import ConsensusNode
 from ..storage import (
@@ -38,7 +39,7 @@ class DataDirectory:
         self._node = node
         self._log_store = log_store
         self._own_stores = own_stores
-        self._reactor = reactor
+        self._clock = monotonic(reactor)
         self._disk = ThreadExecutor(reactor, "data directory")
 
     @property
@@ -70,7 +71,7 @@ class DataDirectory:
         """Fail if a volume is mounted over the directory of a node without data. The next start finds the data."""
         path = self._path
         while True:
-            await deferLater(self._reactor, _VOLUME_SECONDS)
+            await deferLater(self._clock, _VOLUME_SECONDS)
             if self._node.cluster_id:
                 return
             identity = await self._disk.run(read_identity, RealFileSystem(), path)

@@ -17,6 +17,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from .._access.admission import Admission, TimeBudget
+from .._util.clock import monotonic
 from ._connection import HandshakeFailed, TlsConnection
 
 _TURN_SECONDS: Final = 0.005
@@ -52,6 +53,7 @@ class TlsListener(TLSMemoryBIOFactory):
         factory: IProtocolFactory,
         reactor: IReactorTime,
     ) -> None:
+        reactor = monotonic(reactor)
         super().__init__(_ServerCreator(), False, factory, reactor)
         self.create = create
         self.refused = refused
