@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -241,3 +242,60 @@ def test_work_runs_processes_and_a_cancellation_waits_for_their_end(tmp_path: Pa
                 assert await aio.while_leased(client, work, ttl=60)
 
         asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_timeout_stops_the_job_and_the_work_can_record_that(tmp_path: Path) -> None:
+    def work(lease: blocking.Lease) -> bool:
+        assert blocking.run_process(lease, ["true"], timeout=60) == 0
+        with pytest.raises(subprocess.TimeoutExpired) as raised:
+            blocking.run_process(lease, ["/bin/sh", "-c", "sleep 180 & echo $! >pid; wait"], cwd=tmp_path, timeout=0.5)
+        assert raised.value.timeout == 0.5
+        for pid in tmp_path.glob("pid"):  # on a busy machine, the job may not have got so far
+            assert not pid.read_text() or not Path("/proc", pid.read_text().strip()).exists()
+        with pytest.raises(ValueError, match="timeout must be"):
+            blocking.run_process(lease, ["true"], timeout=-1)
+        return node.propose(Claim(lease.id))
+
+    with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path / "data", CLAIMS) as node:
+        assert blocking.while_leased(node, work, ttl=60)
+
+
+def test_work_that_swallows_the_cancellation_of_all_tasks_cannot_use_its_lease(cluster: Cluster) -> None:
+    async def work(lease: zc.Lease) -> None:
+        asyncio.current_task().cancel()  # so that it runs before its caller
+        holding.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Future()
+        with pytest.raises(zc.DomainError) as raised:
+            await client.propose(Claim(lease.id))
+        reasons.append(raised.value.reason)
+
+    client = cluster.aio_client()
+    reasons: list[str] = []
+    with asyncio.Runner() as runner:
+        holding = runner.get_loop().create_task(aio.while_leased(client, work))
+        runner.run(asyncio.wait([holding]))
+    assert (holding.cancelled(), reasons) == (True, ["lease_ended"])
+    assert leases_and_commands(cluster) == (0, [])
+
+
+def test_work_that_handles_its_own_timeouts_and_failed_tasks_finishes_its_job(cluster: Cluster) -> None:
+    async def fail() -> None:
+        await asyncio.sleep(0)
+        raise KeyError
+
+    async def work(lease: zc.Lease) -> bool:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0):
+                await asyncio.Future()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(asyncio.Future(), 0.001)
+        with pytest.raises(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        return await client.propose(Claim(lease.id))
+
+    client = cluster.aio_client()
+    assert asyncio.run(aio.while_leased(client, work, ttl=60))
+    assert leases_and_commands(cluster) == (0, ["Claim"])

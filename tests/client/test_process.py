@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import fcntl
+import marshal
 import os
+import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
+import time
 import zipfile
 from pathlib import Path
 from queue import Queue
@@ -79,7 +83,32 @@ class ArgumentTests(SynchronousTestCase):
             self.assertRaises(ValueError, zc.run_process, self.lease, ["ls"], **options)
 
     def test_clock_of_a_test_is_refused(self) -> None:
-        self.assertRaisesRegex(RuntimeError, "clock of a test", zc.run_process, self.lease, ["ls"], grace=3)
+        lease, holding = hold(Clock(), 9)
+        self.assertRaisesRegex(RuntimeError, "clock of a test", zc.run_process, lease, ["ls"], grace=3)
+        self.failureResultOf(holding, RuntimeError)
+
+
+@pytest.mark.slow
+class FormerWorkerTests(SynchronousTestCase):
+    """A worker that runs on during a deploy starts the watchdog of the next release. Never change what it does here."""
+
+    def report_for(self, arguments: list[bytes], cwd: bytes | None = None, seconds: float = 60) -> list[str]:
+        """Run a job as a worker of 0.13.0 does."""
+        launch = "import sys; sys.path.append(sys.argv[1]); import _process_watchdog; _process_watchdog.main()"
+        command = [sys.executable, "-S", "-P", "-c", launch, str(ROOT / "zlayer_consensus" / "client")]
+        deadline = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + seconds
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                ours.sendall(marshal.dumps((arguments, cwd, {b"CODE": b"3"}, 0.0)) + b"%f\n" % deadline)
+                subprocess.run(command, stdin=theirs.fileno(), start_new_session=True, check=True, timeout=TIMEOUT)
+            return re.sub(r"started \d+", "started", ours.recv(4096).decode()).splitlines()
+
+    def test_watchdog_understands_the_worker_and_reports_in_its_words(self) -> None:
+        self.assertEqual(self.report_for([b"/bin/sh", b"-c", b"exit $CODE"]), ["started", "exited 3"])
+        self.assertEqual(self.report_for([b"/bin/sh", b"-c", b"sleep 180"], seconds=0.3)[-1], "stopped 0")
+        self.assertEqual(self.report_for([b"/no/such/program"])[-1], "no_program 2")
+        self.assertEqual(self.report_for([b"/bin/sh"], b"/no/such/directory")[-1], "no_directory 2")
 
 
 class JobTestCase(TestCase):

@@ -17,6 +17,7 @@ from grafana_foundation_sdk.cog.plugins import register_default_plugins
 from grafana_foundation_sdk.models.dashboard import Dashboard
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests import DOCS
 from tests.kits.applications import keys
 from tests.kits.real_nodes.prometheus import DEPLOY, MISSING, PrometheusTestCase, panels_by_row
 
@@ -135,6 +136,17 @@ class AlertRuleTests(SynchronousTestCase):
         }
         input_series = [{"series": series(name), "values": values} for name, values in inputs.items()]
         self.run_promtool([{"interval": "1m", "input_series": input_series, "promql_expr_test": [expected]}])
+
+    @pytest.mark.slow
+    def test_expression_for_leases_holds_only_while_they_keep_running_out(self) -> None:
+        [expression] = re.findall(r"``(max by .*?)``", (DOCS / "application" / "scheduler.rst").read_text())
+        expired = {"series": series("zconsensus_leases_expired_total"), "values": "0x10 1x20 2+1x20"}
+        held = f"count(count_over_time(({expression})[15m:1m]) >= 15)"
+        checks = [
+            {"expr": held, "eval_time": f"{minute}m", "exp_samples": samples}
+            for minute, samples in ((14, []), (28, []), (50, [{"labels": "{}", "value": 1}]))
+        ]
+        self.run_promtool([{"interval": "1m", "input_series": [expired], "promql_expr_test": checks}])
 
     @pytest.mark.slow
     def test_alert_fires_when_all_targets_are_gone(self) -> None:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
+import subprocess
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from twisted.internet.defer import CancelledError, Deferred, DeferredQueue, TimeoutError, maybeDeferred
 
@@ -42,7 +43,7 @@ class Holder:
     :param is_deserted: returns whether the caller can never go on. Any thread may call it.
     """
 
-    def __init__(self, background: Background, is_deserted: Callable[[], bool] = bool) -> None:
+    def __init__(self, background: Background, is_deserted: Callable[[], bool] = lambda: False) -> None:
         self._is_deserted = is_deserted
         self.timing = background.timing
         self._background = background
@@ -116,16 +117,22 @@ class Holder:
                 return result
 
 
-async def run_job(timing: Timing, lease: Lease, args: Any, **options: Any) -> int:
-    """Await ``run_process``. If the caller is interrupted, stop the job, and raise that once it has ended."""
-    reactor = lease._real_reactor
+async def run_job(timing: Timing, lease: Lease, args: Any, timeout: float = math.inf, **options: Any) -> int:
+    """Await ``run_process``. If the caller is interrupted, or at the timeout, stop the job; raise once it has ended."""
+    reactor = lease._reactor_for_job()
     if not isinstance(reactor, PrivateReactor):
-        raise RuntimeError("this run_process cannot follow the clock of a test, or a reactor of your own")
+        raise RuntimeError("this lease is from Twisted's while_leased, so use Twisted's run_process")
     ended = Event[Any]()
     jobs: list[Deferred[Any]] = []
 
+    def time_out(_outcome: object, _seconds: float) -> NoReturn:
+        raise subprocess.TimeoutExpired(args, timeout)
+
     def start() -> None:
-        jobs.append(maybeDeferred(run_process, lease, args, **options).addBoth(ended.set))
+        job = maybeDeferred(run_process, lease, args, **options)
+        if timeout < math.inf:
+            _ = job.addTimeout(timeout, reactor, time_out)
+        jobs.append(job.addBoth(ended.set))
 
     interruption: BaseException | None = None
     reactor.send(start)

@@ -31,7 +31,14 @@ async def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], Awaitable
         raise TypeError(f"this while_leased needs a node or a client for asyncio, not {calls!r}")
     holder = Holder(calls._background(), asyncio.get_running_loop().is_closed)
 
+    caller = asyncio.current_task()
+    assert caller is not None
+    earlier_cancellations = caller.cancelling()
+
     async def run_task(run: Run) -> _T:
+        # If all tasks are cancelled, the work may run before its caller. The count of the work's own task says nothing:
+        # before Python 3.13, a TaskGroup that has failed leaves it raised.
+        run.lease._is_cancelling = lambda: caller.cancelling() > earlier_cancellations
         task = asyncio.ensure_future(work(run.lease))
         ended = Event[Any]()
         task.add_done_callback(ended.set)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import IO, Any, TypeVar, cast
@@ -88,6 +89,7 @@ def run_process(
     stdout: IO[Any] | int | None = None,
     stderr: IO[Any] | int | None = None,
     grace: float = 0,
+    timeout: float | None = None,
 ) -> int:
     """Run a program whose processes cannot outlive a lease; return its exit code.
 
@@ -96,9 +98,16 @@ def run_process(
 
     :param lease: the lease that :func:`while_leased` has given to the work.
     :param args, cwd, env, stdout, stderr, grace: see :func:`zlayer_consensus.run_process`, also for the errors.
+    :param timeout: the seconds after which the job is stopped; by default, there is no limit.
+    :raises subprocess.TimeoutExpired: after the timeout, when the job's processes have ended. The lease stays usable,
+        so that the work can record the failure.
     """
     if not isinstance(lease, Lease):
         raise TypeError(f"this run_process needs the Lease that blocking.while_leased gives to the work, not {lease!r}")
     this_process().check_may_block()
-    job = run_job(lease._timing, lease._run.lease, args, cwd=cwd, env=env, stdout=stdout, stderr=stderr, grace=grace)
-    return run_blocking(job)
+    if timeout is not None and not timeout >= 0:
+        raise ValueError(f"timeout must be a number of seconds from 0 on, or None, not {timeout!r}")
+
+    seconds = math.inf if timeout is None else timeout
+    options = {"cwd": cwd, "env": env, "stdout": stdout, "stderr": stderr, "grace": grace}
+    return run_blocking(run_job(lease._timing, lease._run.lease, args, seconds, **options))

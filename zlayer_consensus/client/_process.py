@@ -59,7 +59,8 @@ def run_process(
         this process refuses commands with the lease, so the job runs again even if the work catches the error.
     :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python. The lease is then
         refused, too.
-    :raises RuntimeError: under the clock of a test, outside the reactor's thread, or in a frozen executable.
+    :raises RuntimeError: outside the reactor's thread, or in a frozen executable. Also under the clock of a test;
+        ``while_leased`` then ends with this error, even if the work catches it.
     """
     if not isinstance(lease, Lease):
         raise TypeError(f"this run_process needs the Lease of Twisted's while_leased, not {lease!r}")
@@ -69,9 +70,7 @@ def run_process(
         raise ValueError("nothing would read a pipe; give run_process an open file")
     request = _request(args, cwd, env, grace)
 
-    reactor = lease._real_reactor
-    if reactor is None:
-        raise RuntimeError("a real process cannot follow the clock of a test; replace the call of run_process there")
+    reactor = lease._reactor_for_job()
     if threading.get_ident() != lease._thread:
         raise RuntimeError("call run_process in the thread of the reactor; with asyncio, use aio.run_process")
     if getattr(sys, "frozen", False):

@@ -8,6 +8,9 @@ session of its own, so no signal for the holder's process group reaches it. Its 
 - The watchdog sends lines of a word and a number. ``started PID`` comes before the program runs. When no process is
   left, it sends ``exited CODE``, ``stopped SIGNAL``, ``no_program ERRNO`` or ``no_directory ERRNO``, and exits. The
   signal is the one that the watchdog itself has got, or 0.
+
+This file is read for each job, so after a deploy, a holder of the former release starts it. Its path and this protocol
+have to stay as they are.
 """
 
 import fcntl

@@ -3,7 +3,8 @@
 - ``_cluster``, ``_cluster_nodes``, ``_cluster_time``, ``_failures``: ``Cluster``, its nodes, its clock, and what has
   failed in the nodes.
 - ``_cluster_plugin``: what it does by the kind of its application.
-- ``_calls``, ``_call_router``, ``_clients``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
+- ``_calls``, ``_call_router``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
+- ``_clients``, ``_client_process``: its clients, and their pauses and partitions.
 - ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
   ``_changed_calls``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.

@@ -11,6 +11,7 @@ from twisted.internet.task import deferLater
 
 from ...._calls.application import Calls
 from ....errors import CallFailed, ConsensusError, ConversionError, DomainError, UnknownCall
+from ..._difference import short
 from .._base._context import Context
 from .._checks._ledger import Ledger, is_timeout
 from .._machines._cluster import SimulatedCluster
@@ -108,5 +109,5 @@ class _NodeCalls(Calls[Any, Any]):
             return Deferred()
         if name == "propose":
             self._ledger.proposed(self._process.version.types.encode_request(*args))
-            self._context.trace("program", "at", self._process.host.node_id, "proposes", *args)
+            self._context.trace("program", "at", self._process.host.node_id, "proposes", short(*args))
         return getattr(self._process.node, name)(*args, **kwargs)
