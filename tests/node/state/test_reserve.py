@@ -71,9 +71,9 @@ class NoFreeSpaceTests(NoFreeSpaceTestCase):
         """Until a new leader's first entry is committed, no deletion can commit, so no space could be freed."""
         cluster = self.filled(SmallDiskCluster, 100)
         leader, others = cluster.leader(), cluster.followers()
-        wanted = leader.metrics().last.index + 50
-        for number in range(50):
-            _ = leader.propose(["set", f"new{number}", "v" * 900], retry=False).addErrback(lambda _: None)
+        wanted = leader.metrics().last.index + 32  # the leader appends no more at once
+        for number in range(32):
+            _ = leader.propose(["set", f"new{number}", "v" * 1450], retry=False).addErrback(lambda _: None)
         while any(node.metrics().last.index < wanted for node in others):
             cluster.clock.advance(0.0002)
         self.assertTrue(any(node.metrics().commit_index < wanted for node in others))
