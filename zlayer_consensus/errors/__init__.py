@@ -259,6 +259,14 @@ class RejectedError(ConsensusError):
     exit_code = ExitCode.UNAVAILABLE
 
 
+def _as_text(value: object) -> str:
+    """Return an argument of a refusal as text. An exception here would stop every member."""
+    try:
+        return bounded_str(value)
+    except ValueError:  # Python refuses to print an integer with thousands of digits
+        return f"(a value of type {type(value).__name__} that cannot be shown)"
+
+
 def _has_parts(value: object) -> bool:
     """Return whether a value is a record or a container."""
     if value is None or isinstance(value, str):
@@ -303,7 +311,7 @@ class DomainError(RejectedError):
             self._in_message = given
 
         if not self._takes_reason:
-            first = bounded_str(reason)
+            first = _as_text(reason)
             reason = type(self).__name__
             if message is None:
                 message = first
@@ -311,7 +319,7 @@ class DomainError(RejectedError):
                 # Logs from before 0.10 have commands that raise Gone("sold_out", "no seat"), which was right then. An
                 # exception here would stop every member that replays one.
                 self._was_given_reason = True
-                message = f"{first}: {bounded_str(message)}"
+                message = f"{first}: {_as_text(message)}"
 
         super().__init__(message or reason)
         self.reason = reason

@@ -12,6 +12,7 @@ from tests.kits.applications import odd_values
 from tests.kits.applications.odd_values import HUGE, VALUES, Get, Keep, Refuse, Refused, Schedule, application
 from tests.kits.simulated_nodes.real_files import LibraryTestCase
 from zlayer_consensus._encoding.plain import PlainCodec
+from zlayer_consensus._encoding.refusals import parts_of
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import SimulationFailed, simulate
 
@@ -33,6 +34,15 @@ def test_refusal_has_the_text_of_earlier_releases():
     index = HUGE - 1
     with Cluster(application, 1) as cluster, pytest.raises(zc.DomainError, match=f"of entry {index} has ended"):
         cluster.propose(zc.RenewLease(zc.LeaseId(index, 1, 1)))
+
+
+@each_value
+def test_refusal_can_be_made_of_any_value(value):
+    class Missing(zc.DomainError):
+        pass
+
+    for error in Missing(value), Missing("missing", value), zc.DomainError("missing", value):
+        assert parts_of(error)[0].lower() == "missing"
 
 
 @each_value

@@ -56,6 +56,17 @@ class SessionTests(NoFreeSpaceTestCase):
             self.cluster.run(1.2)
             self.assertEqual(self.kept_values(), 0)
 
+    def test_that_holds_for_a_deletion_that_is_cancelled_after_it_was_applied(self):
+        self.pop(self.follower, 1)
+        self.cluster.run(1.2)
+        call = self.follower.propose(["pop", "k2"], frees_space=True)
+        while not self.kept_values():
+            self.cluster.clock.advance(0.0002)
+        call.cancel()
+        self.failureResultOf(call)
+        self.cluster.run(1.2)
+        self.assertEqual(self.kept_values(), 0)
+
     def test_that_holds_for_a_node_whose_own_disk_has_space(self):
         learner = self.cluster.make(4)
         for disk in self.cluster.disks.values():
