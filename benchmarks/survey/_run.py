@@ -16,7 +16,7 @@ from tempfile import TemporaryDirectory
 
 from ._rows import Plan, Result, as_saved, report
 
-GROUPS = ("commands", "calls", "reactions", "states", "backups", "log", "leases", "deploys")
+GROUPS = ("commands", "calls", "reactions", "states", "backups", "log", "leases", "workers", "deploys")
 """Each is a module whose function ``rows`` takes a :class:`~._rows.Plan`."""
 RESULTS = "results.json"
 """The file in its working directory in which the process leaves its rows."""
