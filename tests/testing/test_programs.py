@@ -56,6 +56,11 @@ def test_check_gets_the_states_around_the_end_of_a_lease() -> None:
         simulate(CLAIMS, commands=note, programs=[claim], check=check, seeds=[SEED], shrink_seconds=0)
 
 
+def test_check_that_returns_false_fails_the_run() -> None:
+    with pytest.raises(SimulationFailed, match="check has returned False"):
+        simulate(CLAIMS, commands=note, check=lambda *_: False, seeds=[SEED], shrink_seconds=0)
+
+
 def test_class_of_commands_that_is_always_refused_is_not_passed() -> None:
     def guess(random: Random, client: int) -> Any:
         return random.choice([note(random, client), Claim(zc.LeaseId(random.getrandbits(32), 1, 1))])
