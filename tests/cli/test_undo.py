@@ -18,7 +18,7 @@ APPLICATION = ("--application", release("good"))
 class UndoTests(LibraryTestCase):
     def setUp(self) -> None:
         super().setUp()
-        self.start(max_in_snapshot_log_to_keep=10)
+        self.start(max_in_snapshot_log_to_keep=10, snapshot_policy="never", snapshot_logs_since_last=120)
         self.file = self.root / "log.backup"
 
     def back_up(self, first: int, exit_code: int = 0) -> str:

@@ -375,7 +375,7 @@ class WallClockTests(NodeTestCase):
         """A reactor's ``seconds`` is the wall clock, which can jump, so the node uses a monotonic clock instead."""
         wall = Clock()
         self.patch(time, "time", wall.seconds)
-        reactor: Any = SimpleNamespace(seconds=time.time, callLater=wall.callLater)
+        reactor: Any = SimpleNamespace(seconds=time.time, callLater=wall.callLater, callFromThread=lambda _: None)
         node = ConsensusNode(
             node_id=9,
             peer_address="node9:7000",

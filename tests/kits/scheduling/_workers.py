@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 
 from tests.kits.examples import example
 from tests.kits.simulated_nodes.client_links import Link, Sites
-from zlayer_consensus import ApplyContext, Calls, Lease
+from zlayer_consensus import ApplyContext, Calls, Lease, RenewLease
 from zlayer_consensus.errors import NodeStopped
 from zlayer_consensus.testing.simulation._base._context import Context
 from zlayer_consensus.testing.simulation._base._time import ProcessClock
@@ -72,10 +72,11 @@ class Workers:
     def _applied(self, raw: bytes | None, _context: ApplyContext, result: Any, machine: Any) -> None:
         self._claims.applied(None if raw is None else _TYPES.decode_request(raw), result, machine.state)
 
-    def _announce(self, command: Any) -> bool:
+    def _announce(self, command: Any, is_remote: bool = False) -> bool:
         if self._context.is_converging:  # a late command would keep the cluster from converging
             return False
-        self._ledger.proposed(_TYPES.encode_request(command))
+        has_no_session = is_remote and isinstance(command, RenewLease)
+        self._ledger.proposed(_TYPES.encode_request(command), math.inf if has_no_session else 1)
         self._context.trace("worker", "asks", command)
         return True
 
@@ -98,7 +99,9 @@ class Workers:
         addresses = self._sites.addresses()
         random.shuffle(addresses)
         agent = Link(self._context, self._sites, clock, random).agent()
-        client = RemoteCalls(self._announce, clock, scheduler.application, addresses, agent=agent)
+        client = RemoteCalls(
+            partial(self._announce, is_remote=True), clock, scheduler.application, addresses, agent=agent
+        )
 
         def add() -> None:
             self._remote[clock] = self._run_worker(client, clock)

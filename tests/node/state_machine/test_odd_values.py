@@ -111,7 +111,11 @@ def commands(random, _client):
 
 @pytest.mark.slow
 def test_simulator_passes_a_right_application():
-    assert simulate(application, commands=commands, read=lambda state: state.values, seeds=[1, 2]).runs == 2
+    refused = [Refuse, zc.RenewLease]
+    report = simulate(
+        application, commands=commands, read=lambda state: state.values, always_refused=refused, seeds=[1, 2]
+    )
+    assert report.runs == 2
 
 
 @pytest.mark.slow
