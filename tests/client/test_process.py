@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import io
 import marshal
 import os
 import re
@@ -81,6 +82,13 @@ class ArgumentTests(SynchronousTestCase):
             self.assertRaises(ValueError, zc.run_process, self.lease, args)
         for options in ({"grace": 3.1}, {"grace": -1}, {"stdout": subprocess.PIPE}, {"env": {"A=B": ""}}):
             self.assertRaises(ValueError, zc.run_process, self.lease, ["ls"], **options)
+
+    def test_output_without_a_descriptor_is_refused(self) -> None:
+        """``BytesIO`` raises an ``OSError``. Taken for a temporary error, that would repeat a job for good."""
+        for name in ("stdout", "stderr"):
+            for output in (io.BytesIO(), "job.log"):
+                with self.assertRaisesRegex(TypeError, f"{name} must be an open file"):
+                    zc.run_process(self.lease, ["ls"], **{name: output})
 
     def test_clock_of_a_test_is_refused(self) -> None:
         lease, holding = hold(Clock(), 9)

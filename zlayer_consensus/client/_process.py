@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import io
 import marshal
 import os
 import signal
@@ -66,8 +67,7 @@ def run_process(
         raise TypeError(f"this run_process needs the Lease of Twisted's while_leased, not {lease!r}")
     if not 0 <= grace <= lease.ttl / 3:
         raise ValueError(f"grace must be from 0 to a third of the lease's ttl of {lease.ttl:g} s, not {grace!r}")
-    if subprocess.PIPE in (stdout, stderr):
-        raise ValueError("nothing would read a pipe; give run_process an open file")
+    outputs = _descriptor("stdout", stdout), _descriptor("stderr", stderr)
     request = _request(args, cwd, env, grace)
 
     reactor = lease._reactor_for_job()
@@ -78,13 +78,25 @@ def run_process(
 
     job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd))
     try:
-        job.start(request, stdout, stderr)
+        job.start(request, *outputs)
     except OSError as error:
         if error.errno == errno.EBADF:  # of stdout or stderr
             raise
         lease._is_interrupted = True  # or this worker would fail one job after the other
         raise TemporaryError(f"the watchdog for {args[0]} cannot start: {error}") from error
     return job
+
+
+def _descriptor(name: str, output: IO[Any] | int | None) -> int | None:
+    """Return an output as ``subprocess`` takes it."""
+    if output == subprocess.PIPE:
+        raise ValueError("nothing would read a pipe; give run_process an open file")
+    if output is None or isinstance(output, int):
+        return output
+    try:
+        return output.fileno()
+    except (AttributeError, io.UnsupportedOperation):
+        raise TypeError(f"{name} must be an open file that has a descriptor, not {output!r}") from None
 
 
 def _request(
@@ -124,7 +136,7 @@ class _Job(Deferred[int]):
         self._cwd = cwd
         self._is_cancelled = False
 
-    def start(self, request: bytes, stdout: IO[Any] | int | None, stderr: IO[Any] | int | None) -> None:
+    def start(self, request: bytes, stdout: int | None, stderr: int | None) -> None:
         """Start the watchdog, and a thread that waits for it. ``spawnProcess`` would need the main thread's SIGCHLD."""
         command = [sys.executable, "-S", "-P", "-c", _LAUNCH, os.path.dirname(_process_watchdog.__file__)]
         self._channel, theirs = socket.socketpair()
