@@ -1,6 +1,8 @@
 """Timers of ``monotonic`` keep their delays when the time of day is set, and leave the reactor's own alone."""
 
 import math
+import subprocess
+import sys
 import threading
 import time
 from queue import Queue
@@ -9,6 +11,7 @@ import pytest
 from twisted.internet.error import AlreadyCalled, AlreadyCancelled
 from twisted.internet.task import Clock
 
+from tests.kits.system import child_environment
 from zlayer_consensus._util import clock as clocks
 
 TIMEOUT = 30
@@ -101,3 +104,28 @@ def test_users_of_a_reactor_share_one_clock():
     reactor = Clock()
     reactor.seconds = time.time
     assert clocks.monotonic(reactor) is clocks.monotonic(reactor)
+
+
+ON_ASYNCIO = """
+import asyncio, time
+shift, time_of_day = 0, time.time
+time.time = lambda: time_of_day() + shift
+from twisted.internet.asyncioreactor import AsyncioSelectorReactor
+from zlayer_consensus._util.clock import monotonic
+
+def set_back():
+    global shift
+    shift = -600
+    monotonic(reactor).callLater(300, bool)
+    loop.call_soon(loop.stop)
+
+loop = asyncio.new_event_loop()
+reactor = AsyncioSelectorReactor(loop)
+reactor.callLater(0, set_back)
+loop.run_forever()
+"""
+
+
+@pytest.mark.slow
+def test_loop_of_the_asyncio_reactor_goes_on_after_a_step_back_within_a_turn():
+    subprocess.run([sys.executable, "-c", ON_ASYNCIO], env=child_environment(), check=True, timeout=TIMEOUT)
