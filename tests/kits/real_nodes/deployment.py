@@ -63,11 +63,19 @@ class Deployment:
         text = text.replace("8000 + n", f"{self.client_ports}[n - 1]")
         (self._directory / name).write_text(text, encoding="utf-8")
 
-    def run(self, *arguments: object, stdout: int | None = None, **variables: str) -> subprocess.Popen[str]:
+    def run(
+        self, *arguments: object, stdout: int | None = None, process_group: int | None = None, **variables: str
+    ) -> subprocess.Popen[str]:
         variables["ZCONSENSUS_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
         command, environment = [sys.executable, *map(str, arguments)], {**child_environment(), **variables}
         process = subprocess.Popen(
-            command, cwd=self._directory, env=environment, stdin=subprocess.PIPE, stdout=stdout, text=True
+            command,
+            cwd=self._directory,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=stdout,
+            text=True,
+            process_group=process_group,
         )
         self._cleanup.enter_context(process)
         self._cleanup.callback(process.kill)  # the workers of gunicorn notice that, and end
