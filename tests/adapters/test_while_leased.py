@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import signal
 import subprocess
 import threading
 import time
@@ -259,6 +260,28 @@ def test_timeout_stops_the_job_and_the_work_can_record_that(tmp_path: Path) -> N
 
     with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path / "data", CLAIMS) as node:
         assert blocking.while_leased(node, work, ttl=60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("interruption", [KeyboardInterrupt, SystemExit])
+def test_job_that_a_signal_handler_has_stopped_cannot_be_reported(tmp_path: Path, interruption: type) -> None:
+    def interrupt(*_: object) -> None:
+        raise interruption
+
+    def work(lease: blocking.Lease) -> None:
+        try:
+            blocking.run_process(lease, ["/bin/sh", "-c", f"kill -USR1 {os.getpid()}; sleep 180"])
+        finally:
+            with pytest.raises(zc.DomainError, match="its job was stopped"):
+                node.propose(Claim(lease.id))
+
+    former = signal.signal(signal.SIGUSR1, interrupt)
+    try:
+        node = blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path / "data", CLAIMS)
+        with node, pytest.raises(interruption):
+            blocking.while_leased(node, work, ttl=60)
+    finally:
+        signal.signal(signal.SIGUSR1, former)
 
 
 def test_work_that_swallows_the_cancellation_of_all_tasks_cannot_use_its_lease(cluster: Cluster) -> None:

@@ -93,8 +93,8 @@ def run_process(
 ) -> int:
     """Run a program whose processes cannot outlive a lease; return its exit code.
 
-    This is :func:`zlayer_consensus.run_process` for blocking programs. Ctrl-C stops the job, and is raised when its
-    processes have ended.
+    This is :func:`zlayer_consensus.run_process` for blocking programs. Ctrl-C, or ``sys.exit`` in a signal handler,
+    stops the job, and is raised when its processes have ended. This process then refuses commands with the lease.
 
     :param lease: the lease that :func:`while_leased` has given to the work.
     :param args, cwd, env, stdout, stderr, grace: see :func:`zlayer_consensus.run_process`, also for the errors.
@@ -110,4 +110,8 @@ def run_process(
 
     seconds = math.inf if timeout is None else timeout
     options = {"cwd": cwd, "env": env, "stdout": stdout, "stderr": stderr, "grace": grace}
-    return run_blocking(run_job(lease._timing, lease._run.lease, args, seconds, **options))
+    try:
+        return run_blocking(run_job(lease._timing, lease._run.lease, args, seconds, **options))
+    except (KeyboardInterrupt, SystemExit):  # for blocking work, these are the cancellation
+        lease._run.lease._is_interrupted = True
+        raise
