@@ -9,6 +9,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -17,11 +18,13 @@ from typing import TypeVar
 
 from tests import ROOT
 
-__all__ = ["Image", "Machine", "expect", "kill_machines", "private_network", "until"]
+__all__ = ["Image", "Machine", "expect", "kill_machines", "private_network", "shut_down", "until", "zconsensus"]
 
 SOURCE = ROOT
 CA_BUNDLE = Path("/etc/ssl/certs/ca-certificates.crt")
 """The CAs that this machine trusts, which may include that of a proxy for the package registry."""
+USER = 10001
+"""The id of the user ``zconsensus`` in the image."""
 WAIT_TIMEOUT = 120.0
 NEW_NAMESPACES = 0x40000000 | 0x00020000
 """CLONE_NEWNET and CLONE_NEWNS."""
@@ -48,6 +51,12 @@ def until(step: Callable[[], T]) -> T:
         time.sleep(0.5)
 
 
+def zconsensus(*arguments: str) -> str:
+    """Run a command on this machine; return what it prints."""
+    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
 def private_network() -> None:
     """
     Move this process into a new network namespace, in which it is 10.0.0.254. The namespace ends with the process.
@@ -62,6 +71,13 @@ def private_network() -> None:
         "ip link set lan up",
     ):
         subprocess.run(command.split(), check=True)
+
+
+def shut_down(machine: Machine, command: str) -> None:
+    """Let systemd end a machine, and wait for that."""
+    with suppress(subprocess.CalledProcessError):  # the shutdown may kill systemctl before it has exited
+        machine.run("systemctl", command)
+    machine.wait()
 
 
 def kill_machines() -> None:

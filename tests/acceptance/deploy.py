@@ -13,12 +13,10 @@ import shlex
 import shutil
 import ssl
 import subprocess
-import sys
 import tempfile
 import urllib.error
 import urllib.request
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -26,12 +24,24 @@ from typing import TypeVar
 import yaml
 
 from ._kubernetes import Kubernetes
-from ._machines import SOURCE, WAIT_TIMEOUT, Image, Machine, expect, kill_machines, private_network, until
+from ._machines import (
+    SOURCE,
+    USER,
+    WAIT_TIMEOUT,
+    Image,
+    Machine,
+    expect,
+    kill_machines,
+    private_network,
+    shut_down,
+    until,
+    zconsensus,
+)
+from ._systemd_jobs import systemd_jobs
 
 _T = TypeVar("_T")
 
 DEPLOY = SOURCE / "docs" / "deploy"
-USER = 10001
 EXAMPLES = SOURCE / "examples" / "toolkit"
 APPLICATION = "stock_v2:application"
 CONTAINERFILE = f"""FROM zconsensus
@@ -40,12 +50,6 @@ ENV PYTHONPATH=/srv/application
 ENV ZCONSENSUS_NODE__APPLICATION={APPLICATION}
 """
 """An image with an application, as the manual builds it."""
-
-
-def zconsensus(*arguments: str) -> str:
-    """Run a command on this machine; return what it prints."""
-    command = [sys.executable, "-m", "zlayer_consensus.cli", *arguments]
-    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
 def systemd(image: Image) -> None:
@@ -88,13 +92,6 @@ def systemd(image: Image) -> None:
     machine.run("systemctl", "stop", "zconsensus")
     expect(machine.run("systemctl", "show", "--value", "--property=Result", "zconsensus"), "success\n")
     shut_down(machine, "poweroff")
-
-
-def shut_down(machine: Machine, command: str) -> None:
-    """Let systemd end a machine, and wait for that."""
-    with suppress(subprocess.CalledProcessError):  # the shutdown may kill systemctl before it has exited
-        machine.run("systemctl", command)
-    machine.wait()
 
 
 def compose(image: Image) -> None:
@@ -338,6 +335,7 @@ def main() -> None:
         private_network()
         run(directory, compose, stock)
         run(directory, kubernetes, Site(site))
+        run(directory, systemd_jobs, image)
         run(directory, systemd, image)
 
 
