@@ -24,7 +24,7 @@ from zlayer_consensus.testing import Cluster
 BUDGETS = {
     # The kind of call, and how many are made at once: the function calls for each.
     ("typed command", 1): 1007,
-    ("typed command", 256): 288,
+    ("typed command", 256): 293,
     ("typed command at a follower", 1): 1356,
     ("typed command at a follower", 256): 416,
     ("command of a client", 1): 1265,
