@@ -9,6 +9,8 @@ from typing import Any, Protocol
 from twisted.internet.interfaces import IAddress, IProtocol, ISSLTransport
 from twisted.logger import Logger
 from twisted.python.failure import Failure
+from twisted.web import server
+from twisted.web.http import datetimeToString
 from twisted.web.http_headers import Headers
 from twisted.web.resource import Resource
 from twisted.web.server import Request
@@ -163,6 +165,10 @@ class _Request(Request):
         if self.chosen_resource is None:
             super().process()
             return
+
+        # twisted.web sets these in ``process``, too.
+        self.setHeader(b"server", server.version)
+        self.setHeader(b"date", datetimeToString())
         try:
             self.render(self.chosen_resource)
         except Exception:

@@ -31,12 +31,12 @@ class RouteResource(Resource):
     If the client disconnects, the function is cancelled. That stops waiting, but does not undo the operation.
 
     :param serve: takes the request, and returns a response or the rest of the body. It may be asynchronous.
-    :param render_error: takes the request and an error of ``serve``, and returns a response or the rest of the body.
+    :param render_error: takes the request and an error of ``serve``, and returns a response.
     """
 
     isLeaf = True
 
-    def __init__(self, serve: Callable[[Any], Any], render_error: Callable[[Any, Any], HttpResponse | bytes]) -> None:
+    def __init__(self, serve: Callable[[Any], Any], render_error: Callable[[Any, Any], HttpResponse]) -> None:
         super().__init__()
         self._serve = serve
         self._render_error = render_error

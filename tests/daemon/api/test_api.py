@@ -220,6 +220,7 @@ class MemberTests(ApiTestCase):
             "peer_address",
         )
         self.assert_error(self.request("DELETE", "/v1/members/x%20y"), 400, "invalid_path")
+        self.assert_error(self.request("DELETE", "/v1/members/%ff"), 400, "invalid_path")
         self.assert_error(self.request("DELETE", "/v1/members/" + "9" * 30), 400, "invalid_path")
         self.assertEqual(len(self.node.membership.members), 3)
 
@@ -248,13 +249,15 @@ class ErrorTests(ApiTestCase):
             ("DELETE", "/v1/status", "GET, HEAD"),
             ("PUT", "/v1/members", "GET, HEAD, POST"),
             ("GET", "/v1/snapshot", "POST"),
+            ("PUT", "/v1/events", "GET, HEAD, OPTIONS"),
+            ("GET", "/v1/members/2/promote", "POST"),
         ):
             response = self.request(method, path)
             self.assert_error(response, 405, "method_not_allowed")
             self.assertEqual(response.header("allow"), allowed)
 
     def test_unknown_path_gets_a_json_404(self) -> None:
-        """By default, Klein would respond in HTML or not at all (A-05)."""
+        """No path gets an error in HTML, or no response (A-05)."""
         for path in (
             "/x",
             "/v1",
@@ -263,12 +266,15 @@ class ErrorTests(ApiTestCase):
             "/v1//status",
             "/v1/status/",
             "/v1/%ff",
+            "/v1/members/",
+            "/v1/members//promote",
+            "/v1/members/2/promote/",
             "/v1/keyss/%ff",
             "/%00",
         ):
             self.assert_error(self.request("GET", path), 404, "not_found")
 
-    def test_host_header_that_werkzeug_cannot_parse_is_ignored(self) -> None:
+    def test_malformed_host_header_is_ignored(self) -> None:
         """Routing does not depend on the host, so a malformed Host header must not make it fail."""
         for host in ("127.0.0.1:x:y", "localhost:%", "["):
             response = self.request("GET", "/v1/status", headers={"Host": host})

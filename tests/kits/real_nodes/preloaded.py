@@ -40,7 +40,6 @@ def _preload() -> None:
     assert _REACTOR not in sys.modules
     sys.modules[_REACTOR] = internet.reactor = ModuleType(_REACTOR)  # type: ignore[assignment]
     try:
-        import_module("zlayer_consensus.daemon._api._web._router")
         import_module("zlayer_consensus.network._http._resource")
     finally:
         del sys.modules[_REACTOR], internet.reactor

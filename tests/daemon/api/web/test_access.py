@@ -69,10 +69,10 @@ class EveryRouteTests(AccessTestCase):
         modules = [import_module(each.name) for each in iter_modules(api.__path__, f"{api.__name__}.")]
         classes = {each for module in modules for each in vars(module).values() if isinstance(each, type)}
         found = sorted(
-            (method, route.path.replace("<node_id>", "2"))
+            (method, route.path.replace("<member>", "2"))
             for each in classes
             for _, route in routes_of(each)
-            for method in (route.methods + ["HEAD"] * ("GET" in route.methods))
+            for method in route.methods.split()
         )
         found.remove(self.PREFLIGHT)
         keys = [("GET", "/v1/keys"), *((method, "/v1/keys/key") for method in ("GET", "HEAD", "PUT", "DELETE"))]

@@ -70,7 +70,7 @@ class FrozenRequestTests(SynchronousTestCase):
 
 
 class LateErrorTests(SynchronousTestCase):
-    """Only the log can tell of an error that comes after the client has left. This is a route of Klein."""
+    """Only the log can tell of an error that comes after the client has left. This is a route of the daemon."""
 
     path = "/v1/members"
 

@@ -138,7 +138,7 @@ class RouteDeclarationTests(KeysTestCase):
             self.assertEqual(self.route(start).body_limit, limit, start)
 
     def test_encoded_slash_does_not_separate_path_segments(self) -> None:
-        """If Klein decoded ``%2F`` after the content type check, a client could bypass that check."""
+        """If the router decoded ``%2F`` after the content type check, a client could bypass that check."""
         for path, status in (
             ("/v1%2Ftransfer", 404),
             ("/%2Fv1/transfer", 404),
