@@ -16,7 +16,7 @@ from ._propose import measure_outstanding, missing_pysyncobj
 
 __all__ = ["IN_PLAIN_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measure_libraries"]
 
-LIBRARY_CALLERS: Final = (1, 64, 1000)
+LIBRARY_CALLERS: Final = (1, 4, 16, 64, 1000)
 IN_PLAIN_SITE: Final = f"{OURS}, HttpNetwork in a plain Site"
 OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
 _SETTLE_SECONDS: Final = 4

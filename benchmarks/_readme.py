@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from tests import ROOT
 
-from ._libraries import LIBRARY_CALLERS
 from ._measure import OURS, Row
 
 __all__ = ["README", "find_row", "readme", "two_digits", "with_table"]
 
 README: Final = ROOT / "README.md"
+_CALLERS: Final = (1, 64, 1000)
+"""The loads that the README shows. The manual has those in between, too."""
 _ROWS: Final = {
     f"{OURS}, the daemon with TLS": [f"{OURS}, the daemon with TLS"],
     "the same, with writes packed by a `Batcher`": [f"{OURS}, the daemon with TLS, packed"],
@@ -65,14 +66,14 @@ def _beside_libraries(results: Mapping[str, Any]) -> list[list[str]]:
         "Three nodes, with the callers in the leader's process",
         "Syncs to disk",
         "Writes per second: 1 caller",
-        *(f"{count:,} callers" for count in LIBRARY_CALLERS[1:]),
+        *(f"{count:,} callers" for count in _CALLERS[1:]),
         "Failover in seconds: `kill -9`",
         "a silent machine",
     ]
     lines = [headings, ["---"] * len(headings)]
     for title, setups in _ROWS.items():
         rows = [find_row(results, "libraries", setup) for setup in setups]
-        rates = [max(row[f"per_second_{count}"] for row in rows) for count in LIBRARY_CALLERS]
+        rates = [max(row[f"per_second_{count}"] for row in rows) for count in _CALLERS]
         pauses = [min(row[key] for row in rows) for key in ("failover_s", "silent_s")]
         figures = [f"{two_digits(each):,g}" for each in rates + pauses]
         lines.append([title.format(version=version), rows[0]["syncs"], *figures])
