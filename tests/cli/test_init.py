@@ -40,6 +40,7 @@ class InitTests(CliTestCase):
     def test_each_host_gets_a_configuration_with_all_members_and_tokens(self) -> None:
         printed = self.init("db1=10.0.0.1", "db2=db2.example", "db3=fd00::3", "--token", "shop")
         self.assertIn('| ssh root@fd00::3 "$start"', printed)
+        self.assertIn("The web page is at https://10.0.0.1:8001/ui/\n", printed)
         for node_id, name in enumerate(("db1", "db2", "db3"), 1):
             config = self.config(name)
             self.assertEqual((config.node_id, config.name, config.exposure), (node_id, name, ""))
@@ -225,6 +226,7 @@ class InitTests(CliTestCase):
     def test_compose_option_uses_service_names_as_addresses(self) -> None:
         printed = self.init("--compose", "a", "b")
         self.assertIn("docker compose exec a zconsensus status --wait --config /etc/zconsensus/node.toml", printed)
+        self.assertIn("/ui/, wherever you publish", printed)
         self.assertEqual([each.peer_address for each in self.config("b").members], ["a:7001", "b:7001"])
         printed = self.init("--compose", "c", "--join", "a:7001")
         self.assertIn("docker compose exec a zconsensus member add c c:7001 --config /etc/", printed)
