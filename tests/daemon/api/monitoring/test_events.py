@@ -202,6 +202,17 @@ class EventStreamTests(SynchronousTestCase):
         lags = {self.node.node_id: 0, other.node_id: after.last.index - before.last.index}
         self.assertEqual(dict(last["lags"]), lags)
 
+    def test_history_of_an_idle_cluster_asks_only_the_leader(self) -> None:
+        self.node, _ = self.cluster.followers()
+        _history.record_history(self.node, self.cluster.clock)
+        self.cluster.run(4.5)
+
+        asked = []
+        ask = self.node.serving.ask_status
+        self.patch(self.node.serving, "ask_status", lambda node_id, since: asked.append(node_id) or ask(node_id, since))
+        self.cluster.run(4.0)
+        self.assertEqual(asked, [self.leader.node_id] * 2)
+
     def test_unreachable_member_is_shown_with_its_last_status(self) -> None:
         """An unreachable member does not stop the stream from sending new states."""
         isolated = next(each for each in self.cluster.followers() if each is not self.node)
