@@ -168,14 +168,14 @@ class PageTests(BrowserTestCase):
         })()""")
         self.assertGreaterEqual(margin, 5)
 
-    def painted_pixels(self, values: list[int | None]) -> int:
-        """Plots one value for each second, and returns how many pixels have the colour of the line."""
+    def painted_pixels(self, values: list[int | None], step: int = 1) -> int:
+        """Plots values that are some seconds apart, and returns how many pixels have the colour of the line."""
         script = """(async () => {
             const figure = document.getElementById('latency').cloneNode(true);
             figure.querySelector('.plot').replaceChildren();
             document.getElementById('plots').append(figure);
             const plot = new plots.Plot(figure, {least: 10, show: () => ''});
-            given[0].forEach((value, second) => plot.add(second, new Map([['accent', value]])));
+            given[0].forEach((value, at) => plot.add(at * given[1], new Map([['accent', value]])));
             await new Promise(requestAnimationFrame);
             const canvas = figure.querySelector('canvas');
             const context = canvas.getContext('2d');
@@ -188,7 +188,7 @@ class PageTests(BrowserTestCase):
             figure.remove();
             return plotted.filter((pixel) => pixel === accent).length;
         })()"""
-        return int(self.call(script, values))
+        return int(self.call(script, values, step))
 
     def check_rare_samples_are_visible(self) -> None:
         """A quiet cluster has a latency only for the few seconds in which it had a write."""
@@ -197,6 +197,11 @@ class PageTests(BrowserTestCase):
         self.assertGreaterEqual(self.painted_pixels([*quiet, 5, *quiet]), 12)
         self.assertGreaterEqual(self.painted_pixels([*quiet, 5, 5, *quiet]), 12)
         self.assertGreaterEqual(self.painted_pixels([*quiet, 5]), 12)
+
+    def check_no_line_crosses_a_time_without_values(self) -> None:
+        line = self.painted_pixels([5] * 31, step=2)
+        two_dots = self.painted_pixels([5, 5], step=60)
+        self.assertLess(two_dots, line / 3)
 
     def test_page_shows_cluster_state_and_switches_to_another_node_when_its_node_is_killed(self) -> None:
         """One browser session covers the whole page, including the token prompt, the plots and the phone layout."""
@@ -219,6 +224,7 @@ class PageTests(BrowserTestCase):
         self.check_member_names()
         self.check_labels_fit()
         self.check_rare_samples_are_visible()
+        self.check_no_line_crosses_a_time_without_values()
         # For long enough that a sample of each member's history lies between two writes.
         for _ in range(5):
             self.write(leader)

@@ -35,12 +35,6 @@ class TokenTests(BrowserTestCase):
     def setUp(self) -> None:
         self.start(keys.NAME, 1)
 
-    def enter(self, token: str) -> None:
-        field = self.browser.find_element("id", "token")
-        self.wait_until(field.is_displayed)
-        self.browser.execute_script("arguments[0].value = arguments[1]", field, token)
-        field.send_keys("\n")
-
     def test_text_that_cannot_be_a_token_is_refused_and_the_right_one_then_works(self) -> None:
         self.browser.get(f"{self.cluster.nodes[1].url}/ui/")
         for character, code in ("“", "U+201C"), ("\u200b", "U+200B"), ("é", "U+00E9"), ("🔑", "U+1F511"):
@@ -54,12 +48,36 @@ class TokenTests(BrowserTestCase):
         self.enter(TOKEN)
         self.wait_until(lambda: self.text("verdict") == "Healthy")
 
+    def test_token_in_the_address_that_is_too_long_gets_the_form(self) -> None:
+        self.browser.get(f"{self.cluster.nodes[1].url}/ui/#token={'x' * 20_000}")
+        self.wait_until(lambda: "20,000 characters" in self.browser.find_element("id", "login-note").text)
+        self.assertIn("Any client's token will do", self.text("login-help"))
+        self.enter(TOKEN)
+        self.wait_until(lambda: self.text("verdict") == "Healthy")
+
+    def test_old_figures_show_their_age_until_they_are_live_again(self) -> None:
+        self.open(1)
+        age = self.browser.find_element("id", "age")
+        self.assertFalse(age.is_displayed())
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: re.fullmatch(r"These figures are from [\d:]+, \d+ s ago\.", age.text))
+        first = age.text
+        self.wait_until(lambda: age.text != first)
+        self.assertEqual(age.text.split(",")[0], first.split(",")[0])
+
+        self.cluster.restart(1)
+        self.wait_until(lambda: "Live" in self.text("source"))
+        self.assertFalse(age.is_displayed())
+
     def test_form_says_that_its_node_is_down_and_signs_in_when_it_is_back(self) -> None:
         self.browser.get(f"{self.cluster.nodes[1].url}/ui/")
         self.wait_until(self.browser.find_element("id", "token").is_displayed)
         self.cluster.kill(1)
         self.enter(TOKEN)
-        self.wait_until(lambda: "No member responds" in self.browser.find_element("id", "summary").text)  # if visible
+        silence = f"{self.cluster.nodes[1].client_address} does not respond"
+        self.wait_until(lambda: silence in self.browser.find_element("id", "summary").text)  # if visible
+        self.assertEqual(self.text("login-note"), "")
 
         self.cluster.restart(1)
         self.wait_until(lambda: self.text("verdict") == "Healthy")
@@ -168,10 +186,27 @@ class NodeTests(BrowserTestCase):
         self.cluster.kill(1)
         self.wait_until(lambda: "does not accept this page's token" in self.text("summary"))
 
-        field = self.browser.find_element("id", "token")
-        field.send_keys("another-token-for-the-page\n")
+        self.enter("an-unknown-token")
+        self.wait_until(lambda: "do not know this token" in self.text("login-note"))
+
+        self.enter("another-token-for-the-page")
         self.wait_for_view_of_another_member()
-        self.assertFalse(field.is_displayed())
+        self.assertFalse(self.browser.find_element("id", "token").is_displayed())
+
+    def test_page_that_has_asked_all_members_says_that_none_responds(self) -> None:
+        for node_id in self.cluster.nodes:
+            self.cluster.kill(node_id)
+        self.wait_until(lambda: self.text("summary").startswith("No member responds"))
+
+    def test_page_at_an_address_that_the_members_do_not_know_blames_only_that_address(self) -> None:
+        """As through a tunnel, the other members refuse the page's origin."""
+        address = self.cluster.nodes[1].client_address.replace("127.0.0.1", "tunnel.localhost")
+        self.browser.get(f"http://{address}/ui/#token={TOKEN}")
+        self.wait_until(lambda: self.text("verdict") == "Healthy")
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: self.text("verdict") == "Not connected")
+        self.assertRegex(self.text("summary"), f"^{address} does not respond. Other members may still work")
 
     def test_page_of_a_removed_node_names_the_pages_of_the_members(self) -> None:
         self.let_lead(2)

@@ -39,6 +39,13 @@ class BrowserTestCase(ProcessesTestCase):
             error.add_note(f"{self.text('health')!r}, {self.text('source')!r}, {self.text('members')!r}")
             raise
 
+    def enter(self, text: str) -> None:
+        """Pastes a text into the form, as soon as that is shown, and submits it."""
+        field = self.browser.find_element("id", "token")
+        self.wait_until(field.is_displayed)
+        self.browser.execute_script("arguments[0].value = arguments[1]", field, text)
+        field.send_keys("\n")
+
     def open(self, node_id: int, verdict: str = "Healthy") -> None:
         """Opens the page of a node. The browser keeps the token for pages of the same node."""
         self.browser.get(f"{self.cluster.nodes[node_id].url}/ui/")

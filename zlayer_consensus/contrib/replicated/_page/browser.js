@@ -1,7 +1,7 @@
 // Shows the data of a class, read-only, through the routes of "zconsensus replicated fields", "sql" and "timers".
 // Nothing is fetched until the user asks for it, and all of it goes into the document as text.
 
-import { authorization, forgetToken } from "../../ui/stream.js";
+import { authorization, forgetToken } from "../../ui/token.js";
 
 const PAGE = 20; // items or rows
 const CALLS = 10; // of each method

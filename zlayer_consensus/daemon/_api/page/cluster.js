@@ -29,11 +29,15 @@ export function lags(members) {
   return new Map(members.filter((each) => each !== leader).map((each) => [each.id, lag(each)]));
 }
 
-/** What the plots need of a state, in the form of a sample of the stream's history. */
+/**
+ * What the plots need of a state, in the form of a sample of the stream's history. A leader's commit index counts only once
+ * it has committed an entry of its term: after a restart, it jumps over old entries.
+ */
 export function sampleOf({ members, seconds }) {
-  const commit_index = Math.max(0, ...members.map((each) => each.status?.commit_index ?? 0));
   const leader = leaderOf(members)?.status;
-  return { seconds, commit_index, term: leader?.term, writes: leader?.writes.counts, lags: [...lags(members)] };
+  if (!leader?.leads) return { seconds };
+  const { commit_index, term, writes } = leader;
+  return { seconds, commit_index, term, writes: writes.counts, lags: [...lags(members)] };
 }
 
 /**

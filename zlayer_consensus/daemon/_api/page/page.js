@@ -1,6 +1,7 @@
 // Renders the event stream on the page.
 
 import { isUnknown, judge, lags, quantile, responds, sampleOf, withNames } from "./cluster.js";
+import { askForToken, endAttempt, hideForm, onToken } from "./login.js";
 import { Plot, colourOf } from "./plots.js";
 import { follow } from "./stream.js";
 
@@ -8,7 +9,6 @@ const MAX_EVENTS = 100;
 const FIRST_EVENTS = 12; // shown before "Show all" is clicked
 const MIN_RATE_SECONDS = 0.5; // a rate over a shorter interval is too noisy
 const SAME_EVENT_MS = 10_000; // members log the same thing within moments
-const MAX_TOKEN_LENGTH = 8000; // a node or a proxy refuses a longer header before it looks at the token
 
 const names = new Map(); // by member id
 const find = (id) => document.getElementById(id);
@@ -41,6 +41,12 @@ function durations(values) {
   const [divisor, unit] = values.at(-1) < 1000 ? [1, "ms"] : [1000, "s"];
   const scaled = values.map((each) => each / divisor);
   return `${scaled.map((each) => (each < 10 ? each.toFixed(1) : Math.round(each))).join(" · ")} ${unit}`;
+}
+
+/** A number of seconds, roughly. */
+function period(seconds) {
+  if (seconds < 120) return `${Math.round(seconds)} s`;
+  return seconds < 7200 ? `${Math.round(seconds / 60)} min` : `${Math.round(seconds / 3600)} h`;
 }
 
 // The state of the whole cluster.
@@ -90,17 +96,19 @@ function showPlots(state) {
   plot(sampleOf(state));
 }
 
-/** Plot what has happened since the last sample. A sample from a time without a leader may have only its time. */
+/**
+ * Plot what has happened since the last sample. A sample from a time without a leader has only its time, and leaves a gap.
+ * So does a change of the leader, because only the counts of one leader can be subtracted.
+ */
 function plot(sample) {
   const { seconds, commit_index: commit, term, writes, lags = [] } = sample;
   if (before && seconds - before.seconds < MIN_RATE_SECONDS) return;
   const time = seconds + offset;
-  if (before) {
-    const rate = Math.max(0, commit - before.commit_index) / (seconds - before.seconds);
-    plots.commits.add(time, new Map([["accent", Number.isNaN(rate) ? null : rate]]));
-    const counts = writes && term === before.term ? writes.map((count, at) => count - before.writes[at]) : [];
-    plots.latency.add(time, new Map([["accent", quantile(counts, 0.5)], ["tail", quantile(counts, 0.99)]]));
-  }
+  const hasSameLeader = term !== undefined && term === before?.term;
+  const rate = hasSameLeader ? Math.max(0, commit - before.commit_index) / (seconds - before.seconds) : null;
+  plots.commits.add(time, new Map([["accent", rate]]));
+  const counts = hasSameLeader ? writes.map((count, at) => count - before.writes[at]) : [];
+  plots.latency.add(time, new Map([["accent", quantile(counts, 0.5)], ["tail", quantile(counts, 0.99)]]));
   plots.lag.add(time, new Map(lags.map(([id, entries]) => [colourOf(id), entries])), lags.some(([, entries]) => entries === null));
   before = sample;
 }
@@ -221,7 +229,7 @@ function describeRelease(release) {
 
 function since({ age, silence }) {
   if (age == null) return silence ? "has not responded" : "";
-  return age < 90 ? `for ${Math.round(age)} s` : `for ${Math.round(age / 60)} min`;
+  return `for ${period(age)}`;
 }
 
 // The application, as the node that serves the stream has it.
@@ -293,8 +301,7 @@ function showMethods(methods, node, seconds) {
 function showTasks(tasks, isLeader) {
   const sorted = Object.entries(tasks).sort(([a], [b]) => a.localeCompare(b));
   const rows = sorted.map(([name, { waiting = 0, running = 0, failing = 0, oldest_seconds: age = 0 }]) => {
-    const oldest = age < 120 ? `${Math.round(age)} s` : age < 7200 ? `${Math.round(age / 60)} min` : `${Math.round(age / 3600)} h`;
-    return [name, number.format(waiting), isLeader ? number.format(running) : "–", oldest, number.format(failing)];
+    return [name, number.format(waiting), isLeader ? number.format(running) : "–", period(age), number.format(failing)];
   });
   fillMethods(find("tasks"), rows);
   const errors = sorted.filter(([, each]) => each.failing).map(([name, { exception, text }]) => `Last error of ${name}: ${[exception, text].filter(Boolean).join(": ")}`);
@@ -374,7 +381,16 @@ find("more-events").addEventListener("click", () => {
 
 // The stream.
 
-const LOGIN_NOTE = find("login-note").textContent;
+let shownAt; // when the last state arrived
+
+/** Say how old the figures are, unless they are live. */
+function showAge() {
+  const isOld = shownAt !== undefined && document.body.dataset.live === "no";
+  find("age").hidden = !isOld;
+  if (isOld) write(find("age"), `These figures are from ${clock.format(shownAt)}, ${period((Date.now() - shownAt) / 1000)} ago.`);
+}
+
+setInterval(showAge, 1000);
 
 /** Withdraw the verdict, also from the tab's title. It must not outlast what is known. */
 function showUnknown(source, verdict, summary = "") {
@@ -382,15 +398,10 @@ function showUnknown(source, verdict, summary = "") {
   find("health").hidden = false;
   write(find("source-text"), source);
   showHealth({ health: "unknown", verdict, summary, remarks: [] }, find("cluster").textContent);
+  showAge();
 }
 
-function refuseToken(reason) {
-  find("token").setAttribute("aria-invalid", true);
-  write(find("login-note"), reason);
-  find("token").select();
-}
-
-const login = follow({
+const retry = follow({
   message(event, data) {
     if (event === "history") {
       history = data; // the members and the node's clock come with the first state
@@ -418,20 +429,22 @@ const login = follow({
     showApplication(data);
   },
   live(address) {
-    find("login").hidden = true;
+    hideForm();
     find("health").hidden = false;
-    find("token").value = "";
-    write(find("login-note"), LOGIN_NOTE);
     document.body.dataset.live = "yes";
+    shownAt = Date.now();
+    showAge();
     write(find("source-text"), `Live from ${address}`);
   },
   late(address) {
     showUnknown("Trying to connect", "Reconnecting", `${address} has stopped sending. What this page shows may be out of date.`);
   },
-  lost(reason, isTokenRefused) {
-    if (isTokenRefused) find("login").hidden = false;
-    const cause = reason ? reason[0].toUpperCase() + reason.slice(1) : "No member responds";
-    showUnknown("Trying to connect", "Not connected", `${cause}. This page reconnects as soon as possible.`);
+  lost(reason, isTokenRefused, hasAskedAll) {
+    endAttempt(isTokenRefused);
+    let cause = `${location.host} does not respond. Other members may still work, but this page cannot ask them`;
+    if (reason) cause = reason[0].toUpperCase() + reason.slice(1);
+    else if (hasAskedAll) cause = "No member responds to this browser";
+    showUnknown("Trying to connect", "Not connected", `${cause}. The page reconnects as soon as possible.`);
   },
   removed(addresses) {
     const summary = `The others serve only the pages of members. Open the page at ${addresses.join(" or ")}.`;
@@ -440,28 +453,11 @@ const login = follow({
   paused() {
     showUnknown("Paused", "Paused");
   },
-  login(refused) {
-    find("login").hidden = false;
+  login() {
     showUnknown("Waiting for a token", "Token needed");
     find("health").hidden = true;
-    if (refused) refuseToken("The node does not know this token. Try another one.");
-    find("token").select();
+    askForToken();
   },
 });
 
-find("login").addEventListener("submit", (event) => {
-  event.preventDefault();
-  const token = find("token").value.trim();
-  // No token has such a character, and the browser would refuse to send some of them.
-  const [foreign] = token.match(/[^ -~]/u) ?? [];
-  if (foreign) {
-    const code = foreign.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
-    refuseToken(`A token cannot contain the character ${foreign} (U+${code}). Paste only the token.`);
-  } else if (token.length > MAX_TOKEN_LENGTH) {
-    refuseToken(`This text has ${number.format(token.length)} characters, which is too long. Paste only the token.`);
-  } else {
-    find("token").removeAttribute("aria-invalid");
-    write(find("login-note"), "Trying this token.");
-    login(token);
-  }
-});
+onToken(retry);

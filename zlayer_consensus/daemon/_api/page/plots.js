@@ -3,6 +3,7 @@
 // Seconds that a plot shows: FIRST_WINDOW initially, growing to at most WINDOW.
 const FIRST_WINDOW = 60;
 const WINDOW = 300;
+const MAX_STEP = 5; // seconds between two values that a line may join; those of the history are two apart
 const FONT = "11px system-ui, sans-serif";
 
 const style = getComputedStyle(document.documentElement);
@@ -50,7 +51,9 @@ export class Plot {
    * incomplete: whether a value that matters is missing. Values that are not newer than the last ones are ignored.
    */
   add(time, values, incomplete = false) {
-    if (time <= this.#times.at(-1)) return;
+    const last = this.#times.at(-1);
+    if (time <= last) return;
+    if (time - last > MAX_STEP) this.add(last + 1, new Map()); // a gap
     const changed = [...values.keys()].some((name) => !this.#values.has(name));
     this.#times.push(time);
     this.#incomplete.push(incomplete);
