@@ -17,6 +17,8 @@ from ._report import Column, cells
 __all__ = ["PAGE", "performance_page"]
 
 PAGE: Final = ROOT / "docs/reference/performance.rst"
+_LEFT_OUT: Final = {"toolkit": "per_second"}
+"""By part, a figure that the page has in another table. The terminal still shows it."""
 
 
 def performance_page(results: Mapping[str, Any], tables: Mapping[str, Sequence[Column]]) -> str:
@@ -28,7 +30,8 @@ def performance_page(results: Mapping[str, Any], tables: Mapping[str, Sequence[C
     text = PAGE.read_text(encoding="utf-8")
     for part in re.findall(r":name: figures-(\w+)", text):
         if part in results and part in tables:
-            text = with_figures(text, part, _table(tables[part], results[part]["rows"]))
+            columns = [each for each in tables[part] if each.key != _LEFT_OUT.get(part)]
+            text = with_figures(text, part, _table(columns, results[part]["rows"]))
 
     text = with_figures(text, "machines", machine_list(results))
     return _with_gain_of_streams(text, results)

@@ -109,6 +109,7 @@ def test_without_a_place_for_a_file_the_process_shares_a_secret_in_memory_and_wa
     assert (len(secret), UserSecrets().read()) == (64, [secret])
     [line] = machine.lines
     assert line.startswith("warn listen.peer admits only this process: its secret is in memory")
+    assert "belongs to this user, which an emptyDir of Kubernetes does not" in line
     assert "XDG_STATE_HOME" in line
 
 

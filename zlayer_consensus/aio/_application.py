@@ -14,6 +14,7 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     """An :class:`~zlayer_consensus.client.ApplicationClient` for asyncio. Tasks and event loops can share it.
 
     It connects at the first call. ``async with`` closes it.
+    :class:`zlayer_consensus.blocking.ApplicationClient` describes its threads, forks and pickles.
     """
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:

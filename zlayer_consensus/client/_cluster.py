@@ -34,9 +34,23 @@ class ClusterClient(MemberCalls):
     A single call is sent at once, and calls that wait meanwhile share a request. Each has its own result, error and
     timeout. Calls that overlap in time have no order.
 
+    A call's timeout limits all its attempts together:
+
+    - If a member is silent for 3 seconds, the client tries another one, and doubles that time for each attempt. A
+      member that is running a query does not count as silent. If the timeout passes while a member waits for the
+      cluster, as one does that is cut off, the next call starts at another member.
+    - An overloaded leader refuses a command that it could not complete within the time of the attempt. The client then
+      doubles that time, up to half of the remaining timeout.
+    - A response that is not from a node, such as a proxy's page, counts as lost. So does one of more than 64 MiB,
+      except for a backup, which arrives in parts.
+    - The client opens a session before its first command, and another one when that has expired. While the disks are
+      full, it cannot open one. The cluster still accepts deletions, but one whose response is lost then ends with
+      ``OutcomeUnknown``. So does every administrative operation, such as ``add_member``, because it has no session.
+
     Errors are those of :doc:`/reference/errors`, with the text and attributes that the node gave them. A request that a
     node refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds,
-    the error is :exc:`~zlayer_consensus.errors.ClusterUnreachable`.
+    the error is :exc:`~zlayer_consensus.errors.ClusterUnreachable`. If all ``addresses`` lead to another cluster, it
+    is :exc:`~zlayer_consensus.errors.WrongCluster`.
 
     :param reactor: for connections.
     :param addresses: client addresses of one or more members, as ``host:port`` or as URLs. The client discovers the

@@ -55,7 +55,7 @@ class ClusterCalls:
         return calls
 
     async def close(self) -> None:
-        """End all calls, and close all connections.
+        """End all calls and watches, and close all connections.
 
         Calls in progress and later ones fail with :exc:`~zlayer_consensus.errors.ClientClosed`. A command that was sent
         already fails with :exc:`~zlayer_consensus.errors.OutcomeUnknown`.

@@ -32,7 +32,7 @@ class TimerFired:
     """Timers were run.
 
     :param index: the index of the timer entry in the log.
-    :param result: a copy of what ``on_timer`` returned.
+    :param result: a copy of what ``on_timer`` returned; None if only a lease has ended.
     """
 
     index: int
