@@ -15,7 +15,7 @@ from zlayer_consensus.daemon.service import Options
 
 
 class CheckTestCase(LibraryTestCase):
-    def check_node(self, name: str, raft: str = "") -> tuple[object, str]:
+    def check_node(self, name: str, raft: str = "", *options: str) -> tuple[object, str]:
         """Run ``--check`` on the data of node 1; return its exit code and its output."""
         path = self.root / "node.toml"
         path.write_text(
@@ -23,8 +23,9 @@ class CheckTestCase(LibraryTestCase):
             '[listen]\npeer = "tcp:7001:interface=127.0.0.1"\nclient = "tcp:8001:interface=127.0.0.1"\n'
             f'[cluster]\nmembers = [{{ id = 1, peer = "127.0.0.1:7001", client = "127.0.0.1:8001" }}]\n[raft]\n{raft}\n'
         )
+        arguments = ["--config", str(path), "--check", *options]
         with redirect_stdout(io.StringIO()) as output, patch.object(sys, "__stderr__", output):
-            ended = self.assertRaises(SystemExit, Options().parseOptions, ["--config", str(path), "--check"])
+            ended = self.assertRaises(SystemExit, Options().parseOptions, arguments)
         return ended.code, output.getvalue()
 
     def restore(self, backup: Path, name: str, *options: object, exit_code: int = 0) -> Result:

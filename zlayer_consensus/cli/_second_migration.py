@@ -35,12 +35,15 @@ def present_surroundings() -> Surroundings:
     return Surroundings(os.getcwd(), {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)})
 
 
-def compare_with_second_process(first: ReleaseCheck, name: str, backup: BinaryIO, start: Surroundings) -> ReleaseCheck:
+def compare_with_second_process(
+    first: ReleaseCheck, name: str, backup: BinaryIO, start: Surroundings, timeout: float
+) -> ReleaseCheck:
     """Migrate a backup again, with another hash seed; return ``first`` with what that has shown.
 
     :param first: the result of this process, whose migration has succeeded.
     :param name: that of the application.
     :param start: the surroundings in which this process has begun to import it.
+    :param timeout: the value of ``--migration-timeout``.
     """
     gc.collect()  # the scratch state has reference cycles, and memory need not hold two
     environment = {**start.environment, "PYTHONHASHSEED": "random"}
@@ -48,7 +51,7 @@ def compare_with_second_process(first: ReleaseCheck, name: str, backup: BinaryIO
         result = Path(directory, "result.json")
         errors = Path(directory, "errors.txt")
         # With -P, the user's modules do not hide those that this one imports.
-        command = [sys.executable, "-P", "-m", __name__, name, str(result)]
+        command = [sys.executable, "-P", "-m", __name__, name, str(result), str(timeout)]
         # A pipe would stay open for as long as any program runs that the application has started.
         with errors.open("wb") as stderr:
             exit_code = subprocess.call(
@@ -87,7 +90,7 @@ def _why_untried(exit_code: int, errors: bytes) -> str:
     return text
 
 
-def _migrate(name: str, result: str) -> None:
+def _migrate(name: str, result: str, timeout: str) -> None:
     """Check the backup on standard input, and write what the first process needs to the file ``result``."""
     application = import_application(name, "APPLICATION")
     sys.stdin.buffer.seek(0)
@@ -95,7 +98,14 @@ def _migrate(name: str, result: str) -> None:
     backup.verify()
 
     cluster_id = backup.header.cluster_id
-    found = daemon.check_state(application, backup.state(), cluster_id, checks_digest=True, hashes_migrated=True)
+    found = daemon.check_state(
+        application,
+        backup.state(),
+        cluster_id,
+        checks_digest=True,
+        hashes_migrated=True,
+        migration_timeout=float(timeout),
+    )
     report = {"error": found.error, "traceback": found.traceback, "digest": found.migrated_digest}
     Path(result).write_text(json.dumps(report), encoding="utf-8")
 
