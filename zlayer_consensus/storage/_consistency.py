@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 
 from ..errors import StorageCorrupt, WrongIdentity
-from ..raft import Entry, Membership, RecoveredState, is_default_name
+from ..raft import Entry, LogId, Membership, RecoveredState, is_default_name
 from ._interfaces import Identity, Manifest
 
 
@@ -105,6 +105,11 @@ def _may_follow(later: Membership, earlier: Membership) -> bool:
         node_id in later.tombstones or incarnations.get(node_id) == member.incarnation
         for node_id, member in earlier.members.items()
     )
+
+
+def log_has(start: RecoveredState, entry: LogId) -> bool:
+    """Return whether the log has an entry, or begins right after it."""
+    return start.purged.index <= entry.index <= start.last.index and _term_at(start, entry.index) == entry.term
 
 
 def _term_at(start: RecoveredState, index: int) -> int:

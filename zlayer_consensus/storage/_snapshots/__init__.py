@@ -4,5 +4,6 @@
 
 - ``_store``, ``_file_store``, ``_memory``, ``_streams``: the store, its two variants, and its writers and readers.
 - ``files``, ``parts``, ``format``: snapshots in directories.
-- ``_reserve``, ``_working_directory``: disk space for the next snapshot, and a state machine's own files.
+- ``_reserve``: disk space for the next snapshot.
+- ``_machine_files``, ``_working_directory``: a state machine's own files, and their directory.
 """

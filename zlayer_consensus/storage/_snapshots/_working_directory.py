@@ -8,6 +8,7 @@ import tempfile
 import weakref
 from contextlib import suppress
 
+from ..._util.sync import sync_directory_of
 from ...errors import StorageFailed
 
 
@@ -19,6 +20,14 @@ class WorkingDirectory:
 
     def __init__(self, path: str | None) -> None:
         self._path = None if path is None else os.path.abspath(path)
+        self._is_temporary = path is None
+
+    def kept(self) -> str | None:
+        """Return the path, if an earlier run has left files there."""
+        with suppress(OSError):
+            if self._path is not None and os.listdir(self._path):
+                return self._path
+        return None
 
     def create(self) -> str:
         """Create the directory, or replace what an earlier process has left by an empty one; return its path.
@@ -45,7 +54,27 @@ class WorkingDirectory:
         if self._path is None:
             return
         try:
-            with suppress(FileNotFoundError):
-                shutil.rmtree(self._path)
+            if self._is_temporary:
+                _remove_tree(self._path)
+            else:
+                _remove_at_once(self._path)
         except OSError as error:
             raise StorageFailed("remove", self._path, str(error)) from error
+
+
+def _remove_at_once(path: str) -> None:
+    """Rename a directory before it is deleted, because a part of a database's files may look like a whole one."""
+    if os.path.islink(path):
+        raise OSError("it is a symbolic link")
+
+    doomed = f"{path}.old"
+    _remove_tree(doomed)
+    if os.path.exists(path):
+        os.rename(path, doomed)
+        sync_directory_of(path)
+        _remove_tree(doomed)
+
+
+def _remove_tree(path: str) -> None:
+    with suppress(FileNotFoundError):
+        shutil.rmtree(path)

@@ -1,0 +1,201 @@
+"""Has a machine that provides ``ICheckpoints`` commit its state, so that the next start can resume from it.
+
+The machine's transaction goes through two states::
+
+               before the next entry: drop_checkpoint()
+    recorded  ------------------------------------------>  dropped
+              <------------------------------------------
+                          checkpoint(record)
+
+While the record is dropped, a commit by the machine itself leaves files without a record, which costs only a rebuild. A
+rollback brings the record back, which is how the node notices it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ..._util.functions import check_has_run
+from ...errors import StorageFailed
+from ...storage import ICheckpoints, IStateMachineStore
+from .._base._clock import Timer
+from .._base._context import NodeContext, Part
+from .._execution._replies import describe
+from .._state._agreement import Agreement
+from .._state._applied import AppliedState
+from .._state._disk_space import DiskSpaceMonitor
+from .._writes._applier import Applier
+from ._builder import SnapshotBuilder
+from ._checkpoint_record import CheckpointRecord
+from ._policy import SnapshotPolicy, published_index
+
+CHECKPOINT_BYTES: Final = 8 << 20
+"""Entries of this size make a checkpoint due at once. That bounds the machine's transaction."""
+_RECORD_FACTOR: Final = 4
+"""That size is at least this multiple of the last record's."""
+_SECONDS: Final = 1.0
+"""The time between two checkpoints, while entries change the machine."""
+_REST_FACTOR: Final = 20
+"""That time is at least this multiple of what the last checkpoint took."""
+_IDLE_SECONDS: Final = 60.0
+"""The time between two checkpoints, while only other entries are applied."""
+
+
+class _Situation(NamedTuple):
+    """What a record depends on. While it stays the same, another checkpoint is of no use."""
+
+    entry: int
+    snapshot_index: int
+    is_in_doubt: bool
+
+
+class Checkpoints(Part):
+    """Takes checkpoints by time and by size, before snapshots, and at a stop."""
+
+    def __init__(
+        self,
+        node: NodeContext,
+        store: IStateMachineStore,
+        applied: AppliedState,
+        applier: Applier,
+        space: DiskSpaceMonitor,
+        agreement: Agreement,
+        policy: SnapshotPolicy,
+        builder: SnapshotBuilder,
+    ) -> None:
+        super().__init__(node)
+        self._machine = ICheckpoints(applied.machine)
+        self._store = store
+        self._applied = applied
+        self._applier = applier
+        self._space = space
+        self._agreement = agreement
+        self._policy = policy
+        self.has_failed = False
+        """Whether a call of the machine has failed, so that its files may be damaged."""
+        self._is_dropped = False
+        """Whether the open transaction has deleted the record."""
+
+        # About the last checkpoint.
+        self._last: _Situation | None = None
+        self._last_at = 0.0
+        self._last_bytes = applied.bytes
+        self._record_bytes = 0
+        self._interval = _SECONDS
+
+        self._timer = Timer(node.clock, self._tick)
+        self._timer.start(self._interval)
+        applier.before_next_change = self._before_change
+        applier.subscribe(self._entries_applied)
+        agreement.compared.connect(self._compared)
+        builder.starting.connect(self._take_if_new)
+
+    # When one is due
+
+    def _tick(self) -> None:
+        if self._has_changed or self._clock.seconds() >= self._last_at + _IDLE_SECONDS:
+            self._take_if_new()
+        self._timer.start(self._interval)
+
+    def _entries_applied(self) -> None:
+        if self._is_large:
+            self._take_if_new()
+        elif self._may_call:
+            self._check_transaction()
+        self._applier.before_next_change = self._before_change
+
+    def _compared(self, _differs_after: int) -> None:
+        if self._agreement.knows_of_difference:
+            self._take_if_new()
+
+    @property
+    def _situation(self) -> _Situation:
+        # A state that may be wrong gets no record, so that the next start computes it again from the log.
+        is_unchecked = bool(self._applied.why_unprepared)
+        is_in_doubt = is_unchecked or self._agreement.knows_of_difference or self._policy.awaits_rise
+        return _Situation(self._applied.index, published_index(self._store), is_in_doubt)
+
+    @property
+    def _has_changed(self) -> bool:
+        """Whether the last checkpoint is outdated by more than entries that leave the machine as it is."""
+        last = self._last
+        if last is None or self._applied.changed_at > last.entry:
+            return True
+        return self._situation._replace(entry=last.entry) != last
+
+    @property
+    def _is_large(self) -> bool:
+        limit = max(CHECKPOINT_BYTES, _RECORD_FACTOR * self._record_bytes)
+        return self._applied.bytes - self._last_bytes >= limit
+
+    @property
+    def _may_call(self) -> bool:
+        """Whether the machine is between two entries, and is not loading a snapshot."""
+        is_busy = self._applier.is_ahead or self._applier.is_loading
+        return self._lifecycle.running and not is_busy
+
+    # Calls of the machine
+
+    def _take_if_new(self) -> None:
+        if self._situation != self._last:
+            self.take()
+
+    def take(self) -> None:
+        """Take a checkpoint, if that is possible now. If it fails, the node stops."""
+        applied = self._applied
+        if not self._may_call or not applied.index:
+            return
+        if applied.why_unprepared and not self._is_large:  # the last record stays until the replay has been checked
+            return
+
+        started = self._clock.seconds()
+        situation = self._situation
+        record = b""
+        if not situation.is_in_doubt:
+            record = CheckpointRecord.of(self._node, applied, self._space.unsaved_bytes).encode()
+
+        self._check_transaction()
+        self._call("checkpoint", self._machine.checkpoint, record)
+        if self.has_failed:
+            return
+
+        self._is_dropped = False
+        self._applier.before_next_change = self._before_change  # a callback may have asked for it between two entries
+        self._last = situation
+        self._last_at = started
+        self._last_bytes = applied.bytes
+        self._record_bytes = len(record)
+        self._interval = max(_SECONDS, _REST_FACTOR * (self._clock.seconds() - started))
+        self._node.checkpoint_taken.send(record)
+
+    def _before_change(self) -> None:
+        if self._is_dropped:
+            self._check_transaction()  # a reader may have rolled back, and the next result would then be wrong
+        else:
+            self._call("drop_checkpoint", self._machine.drop_checkpoint)
+            self._is_dropped = True
+
+    def _check_transaction(self) -> None:
+        if self._is_dropped and self._call("last_checkpoint", self._machine.last_checkpoint):
+            self._fail(
+                "last_checkpoint",
+                "it has a record after drop_checkpoint, so the machine has rolled back, or has not deleted the record",
+            )
+
+    def _call(self, name: str, method: Callable[..., object], *arguments: object) -> object:
+        """Return the result of a method of the machine. If it raises, stop the node, and return None."""
+        if self.has_failed:
+            return None
+        try:
+            result = self._lifecycle.in_own_context(method, *arguments)
+            check_has_run(name, result)
+        except BaseException as error:  # whatever the database raises; as with apply, this includes SystemExit
+            self._log.failure("The application of node {node} failed in {name}", node=self._me.node_id, name=name)
+            self._fail(name, describe(error))
+            return None
+        return result
+
+    def _fail(self, name: str, problem: str) -> None:
+        self.has_failed = True
+        self._lifecycle.fail(StorageFailed(name, "the working directory", problem))
