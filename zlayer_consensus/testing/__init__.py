@@ -6,7 +6,7 @@
 - ``_calls``, ``_call_router``, ``_sites``, ``_lost_results``, ``_node_internals``: the access to them.
 - ``_clients``, ``_client_process``: its clients, and their pauses and partitions.
 - ``_replica_check``, ``_state_guard``, ``_outside_calls``, ``_containers``, ``_difference``, ``_in_place``,
-  ``_changed_calls``: its checks of an application.
+  ``_changed_calls``, ``_checkpoint_check``: its checks of an application.
 - ``_memory_network``, ``_connections``, ``_simfs``, ``_inodes``: the network and the disk.
 - ``_contracts``, ``crashes``: test suites for replaceable parts.
 - ``simulation``, ``simulate``, ``pytest_plugin``, ``linearizability``: the simulator, its entry points, and its

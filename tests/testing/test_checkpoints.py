@@ -1,0 +1,171 @@
+"""The contract suite, ``Cluster`` and the simulator with machines that have checkpoints."""
+
+from __future__ import annotations
+
+import tempfile
+import unittest
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from twisted.trial.unittest import SynchronousTestCase
+from zope.interface import implementer
+
+from tests.kits.applications import kept_journals as kept
+from tests.kits.applications.journal_scenarios import scenario
+from tests.kits.applications.journals import FORMAT, RebuiltJournal, Write, release
+from tests.kits.applications.lmdb_journal import LmdbJournal
+from tests.kits.simulated_nodes.node_cluster import log_lines
+from zlayer_consensus.storage import ICheckpoints, verify_machine
+from zlayer_consensus.testing import Cluster, StateMachineContract
+from zlayer_consensus.testing.simulation._run import run_seed
+
+
+class JournalContract(StateMachineContract):
+    machine: type
+
+    def make_machine(self):
+        machine = self.machine()
+        machine.open(self.enterContext(tempfile.TemporaryDirectory()))
+        self.addCleanup(machine.close)
+        return machine
+
+    def commands(self):
+        return [Write("a"), Write("b", alarm_ms=50), Write("c"), Write("refused"), Write("d")]
+
+
+class SqliteContractTests(JournalContract, SynchronousTestCase):
+    machine = kept.KeptJournal
+
+
+class LmdbContractTests(JournalContract, SynchronousTestCase):
+    machine = LmdbJournal
+
+
+class HoldsWriteCursor(LmdbJournal):
+    def snapshot(self, version: int) -> Iterator[bytes]:
+        cursor = self.txn.cursor(self.journal)
+        count = self.count
+
+        def chunks(head: bytes) -> Iterator[bytes]:
+            yield FORMAT
+            if count:
+                yield bytes(8) + head
+                yield from (key + value for key, value in cursor if 0 < int.from_bytes(key) <= count)
+
+        return chunks(self.get(0))
+
+
+class TrapTests(SynchronousTestCase):
+    def problems(self, machine: type, *names: str) -> str:
+        """Run some tests of the contract, and return the text of their failures."""
+        case = type("Tests", (JournalContract, unittest.TestCase), {"machine": machine})
+        result = unittest.TestResult()
+        unittest.TestSuite(map(case, names)).run(result)
+        self.assertEqual(result.skipped, [])
+        return "\n".join(text for _, text in result.errors + result.failures)
+
+    def assert_crash_fails(self, machine: type, text: str) -> None:
+        self.assertRegex(self.problems(machine, "test_crash_leaves_no_record_with_another_state"), text)
+
+    def assert_checkpoint_fails(self, machine: type, text: str) -> None:
+        self.assertRegex(self.problems(machine, "test_checkpoint_survives_a_crash"), text)
+
+    @pytest.mark.slow
+    def test_contract_passes_machines_that_commit_as_they_may(self) -> None:
+        names = [name for name in dir(JournalContract) if name.startswith("test_") and "on_version" not in name]
+        for machine in (kept.CommitsRightly, kept.UsesSavepoints, kept.BeginsWithWith):
+            self.assertEqual(self.problems(machine, *names), "", machine)
+
+    def test_contract_finds_a_commit_in_apply(self) -> None:
+        self.assert_crash_fails(kept.CommitsInApply, "after apply of .*commit only in checkpoint")
+        self.assert_crash_fails(kept.HidesItsCommits, "after apply of .*commit only in checkpoint")
+
+    def test_contract_finds_a_commit_in_close(self) -> None:
+        self.assert_crash_fails(kept.CommitsInClose, "after close, .*commit only in checkpoint")
+
+    def test_contract_finds_a_record_that_restore_keeps(self) -> None:
+        self.assert_crash_fails(kept.KeepsRecordInRestore, "after restore, .*commit only in checkpoint")
+
+    def test_contract_finds_a_lost_record(self) -> None:
+        self.assert_checkpoint_fails(kept.ForgetsToCommit, "the record is lost after checkpoint")
+        self.assert_checkpoint_fails(kept.CommitsInDrop, "the record is lost after drop_checkpoint")
+        self.assert_checkpoint_fails(kept.ClearsRecordInSnapshot, "the record is lost after snapshot")
+
+    def test_contract_finds_what_open_does_not_set(self) -> None:
+        self.assert_checkpoint_fails(kept.CountsInMemory, "open must set everything")
+
+    def test_contract_finds_a_rollback_and_a_record_that_is_not_dropped(self) -> None:
+        name = "test_dropped_record_does_not_come_back"
+        self.assertIn("has rolled back; use a savepoint", self.problems(kept.RollsBackRefusals, name))
+        self.assertIn("must delete the record", self.problems(kept.ForgetsToDrop, name))
+        self.assertTrue(self.problems(kept.RollsBackRefusals, "test_checkpoints_do_not_change_the_results"))
+
+    def test_contract_finds_a_snapshot_that_holds_a_cursor_of_the_write_transaction(self) -> None:
+        self.assertEqual(self.problems(HoldsWriteCursor, "test_restored_machine_behaves_like_the_original"), "")
+        self.assertIn("lmdb.Error", self.problems(HoldsWriteCursor, "test_snapshot_excludes_later_commands"))
+
+
+class DeclarationTests(SynchronousTestCase):
+    def test_undeclared_method_named_checkpoint_is_not_refused(self) -> None:
+        machine = type("Own", (RebuiltJournal,), {"checkpoint": lambda self: None})()
+        self.assertIs(verify_machine(machine), machine)
+
+    def test_declared_machine_needs_all_methods_and_none_may_be_a_coroutine(self) -> None:
+        async def later(self, record=None) -> None:
+            pass
+
+        with self.assertRaisesRegex(TypeError, "does not implement ICheckpoints.*drop_checkpoint"):
+            verify_machine(implementer(ICheckpoints)(type("Own", (RebuiltJournal,), {}))())
+        for name in ICheckpoints.names():
+            with self.assertRaisesRegex(TypeError, f": {name} must not be a coroutine function"):
+                verify_machine(type("Own", (kept.KeptJournal,), {name: later})())
+
+
+class ClusterTests(SynchronousTestCase):
+    def crash(self, machine: type, **options: bool) -> list[str]:
+        """Crash a member after a checkpoint and a further command; return its keys after a restart."""
+        self.lines = log_lines(self)
+        with Cluster(release(machine)) as cluster:
+            cluster.propose(Write("a"))
+            cluster.advance(1.5)
+            cluster.propose(Write("b"))
+            node_id = cluster.wait_for_leader()
+            cluster.crash(node_id, **options)
+            cluster.restart(node_id)
+            cluster.advance(2)
+            return cluster.node(node_id).machine.keys()
+
+    def has_resumed(self) -> bool:
+        return any("resumes from its checkpoint" in line for line in self.lines)
+
+    def test_node_resumes_after_a_crash(self) -> None:
+        for machine in (kept.KeptJournal, LmdbJournal):
+            self.assertEqual((self.crash(machine), self.has_resumed()), (["a", "b"], True))
+
+    def test_node_that_has_committed_by_itself_rebuilds(self) -> None:
+        for machine in (kept.CommitsRightly, kept.CommitsInApply, kept.CommitsInClose):
+            self.assertEqual((self.crash(machine), self.has_resumed()), (["a", "b"], False))
+
+    def test_lost_disk_takes_the_files_with_it(self) -> None:
+        self.assertEqual((self.crash(kept.KeptJournal, lose_disk=True), self.has_resumed()), ([], False))
+
+    def test_reopened_state_is_compared_with_that_of_the_checkpoint(self) -> None:
+        for machine in (kept.HidesItsCommits, kept.CountsInMemory):
+            with self.assertRaisesRegex(AssertionError, "has another state than at its last checkpoint"):
+                self.crash(machine)
+
+
+@pytest.mark.slow
+class SimulatorTests(SynchronousTestCase):
+    def test_nodes_resume_runs_repeat_and_no_files_are_left(self) -> None:
+        root = self.enterContext(tempfile.TemporaryDirectory())
+        self.patch(tempfile, "tempdir", root)
+        first, second = (run_seed(3, scenario()) for _ in range(2))
+        self.assertEqual((first.verdict, first.digest), ("passed", second.digest))
+        self.assertGreater(first.counts["resumed from a checkpoint"], 0)
+        self.assertEqual(list(Path(root).iterdir()), [])
+
+    def test_machine_that_does_not_load_its_state_fails(self) -> None:
+        faulty = scenario(kept.CountsInMemory)
+        self.assertIn("resumed from a checkpoint", run_seed(3, faulty).text)
