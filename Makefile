@@ -110,17 +110,21 @@ trial: venv ## Run the tests with Twisted's own runner: make trial TESTS=tests.c
 SIMULATE := $(BIN)/python -m zlayer_consensus.testing.simulate --quiet
 MACHINE := --scenario tests.kits.applications.registries:migration
 LEASES := --scenario tests.kits.scheduling:scenario
+DATABASE := --scenario tests.kits.applications.journal_scenarios
 
 # Most of the known bugs show within these seeds.
 simulate:: venv ## Simulate clusters under faults, one for each of some seeds
 	@$(SIMULATE) --seeds 1..8
 	@$(SIMULATE) $(MACHINE) --seeds 1..2
 	@$(SIMULATE) $(LEASES) --seeds 1..3
+	@$(SIMULATE) $(DATABASE):scenario --seeds 1..3
 
-soak:: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 LEASE_SEEDS=1..2000 CLASS_SEEDS=1..5000
+soak:: venv ## Simulate as many seeds as asked for, on all cores: make soak SEEDS=1..20000 MACHINE_SEEDS=1..5000 LEASE_SEEDS=1..2000 DATABASE_SEEDS=1..2000 CLASS_SEEDS=1..5000
 	@$(BIN)/python -m zlayer_consensus.testing.simulate --seeds $(or $(SEEDS),1..20000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(MACHINE) --seeds $(or $(MACHINE_SEEDS),$(SEEDS),1..5000)
 	@$(BIN)/python -m zlayer_consensus.testing.simulate $(LEASES) --seeds $(or $(LEASE_SEEDS),$(SEEDS),1..2000)
+	@$(BIN)/python -m zlayer_consensus.testing.simulate $(DATABASE):scenario --seeds $(or $(DATABASE_SEEDS),$(SEEDS),1..2000)
+	@$(BIN)/python -m zlayer_consensus.testing.simulate $(DATABASE):upgrade --seeds $(or $(DATABASE_SEEDS),$(SEEDS),1..2000)
 
 promises:: venv ## Take applications through deploys, restarts and floods, on all cores: make promises SEEDS=1..200
 	@$(BIN)/python -m tests.promises $(or $(SEEDS),1..200)
@@ -145,6 +149,9 @@ acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and s
 	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.large_log
 	@$(BIN)/python -m tests.acceptance.large_state
+	@$(BIN)/python -m tests.acceptance.databases sqlite --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.databases lmdb --seed $(SEED)
+	@$(BIN)/python -m tests.acceptance.databases planted --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.scheduler
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
