@@ -7,7 +7,7 @@ from random import Random
 from zlayer_consensus.testing.simulation import Scenario
 
 from .journals import Write, release
-from .kept_journals import KeptJournal, NotesVersions
+from .kept_journals import CommitsInApply, KeptJournal, NotesVersions
 
 
 def commands(random: Random, client: int) -> Write:
@@ -22,6 +22,11 @@ def newest_rows(journal: KeptJournal) -> list[tuple[str, int, int]]:
 def scenario(machine: type[KeptJournal] = KeptJournal) -> Scenario:
     """Return the scenario of a database that survives its restarts."""
     return Scenario(release(machine), commands=commands, read=newest_rows)
+
+
+def careless() -> Scenario:
+    """Return the same with a machine that commits by itself. That may cost rebuilds, and nothing else."""
+    return scenario(CommitsInApply)
 
 
 def upgrade() -> Scenario:
