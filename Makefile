@@ -148,6 +148,7 @@ acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and s
 	@$(BIN)/python -m tests.acceptance.memory --rounds 20 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.kill_writer --rounds 1000 --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.large_log
+	@$(BIN)/python -m tests.acceptance.disk_use
 	@$(BIN)/python -m tests.acceptance.large_state
 	@$(BIN)/python -m tests.acceptance.databases sqlite --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.databases lmdb --seed $(SEED)
