@@ -7,7 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from ._checkpoints import measure_checkpoints
 from ._codec import measure_codec
+from ._database import measure_database
 from ._deploy import measure_deploy
 from ._hashicorp import missing_hashicorp
 from ._large_states import measure_large_states
@@ -60,6 +62,19 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("status --wait (s)", "wait_s"),
         Column("longest write (s)", "longest_s"),
         Column("50 % (ms)", "p50_ms"),
+    ),
+    "database": (
+        Column("size (MB)", "size_mb"),
+        Column("start after kill -9 (s)", "killed_s"),
+        Column("start after a stop (s)", "stopped_s"),
+        Column("rebuild (s)", "rebuild_s"),
+        Column("snapshot (s)", "snapshot_s"),
+    ),
+    "checkpoints": (
+        Column("sessions", "sessions"),
+        Column("record (kB)", "record_kb"),
+        Column("one has changed (ms)", "one_ms"),
+        Column("all have changed (ms)", "all_ms"),
     ),
     "leases": (
         Column("leases", "leases"),
@@ -117,6 +132,11 @@ class Suite:
                 yield from measure_large_states(home, 20_000 if quick else 1_000_000, options.against)
             case "deploy":
                 yield from measure_deploy(home, 20_000 if quick else 1_000_000, options.against)
+            case "database":
+                yield from measure_database(home, 1 if quick else options.rounds, (5, 50) if quick else (50, 1000))
+            case "checkpoints":
+                counts = (1, 100) if quick else (1, 100, 1000, 10_000)
+                yield from measure_checkpoints(home, 1 if quick else options.rounds, counts)
             case "leases":
                 yield from measure_leases(home, 1 if quick else options.rounds, seconds, quick)
             case "log":
