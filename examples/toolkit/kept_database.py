@@ -54,14 +54,15 @@ class Accounts:
 
     def apply(self, command, context):
         try:
-            return self.book(command.account, command.cents)
+            return self.execute(command)
         except sqlite3.DatabaseError as error:
             if getattr(error, "sqlite_errorcode", 0) & 0xFF in DISK_ERRORS:
                 raise StorageFailed("write", self.path, str(error)) from error
             raise
 
-    def book(self, account, cents):
-        balance = self.balance(account) + cents
+    def execute(self, command):
+        account = command.account
+        balance = self.balance(account) + command.cents
         if balance < 0:
             raise zc.DomainError("overdrawn", f"{account} has too few cents")
         if balance >= 2**63:  # SQLite would raise an exception, and that would stop every member
