@@ -29,7 +29,7 @@ def measure_checkpoints(directory: str, rounds: int, counts: Sequence[int]) -> I
     for count in counts:
         root = Path(directory, str(count))
         root.mkdir()
-        settings = {"snapshot_policy": "never", "session_window": _REPLIES, "max_sessions": count + 1}
+        settings = {"snapshot_policy": "never", "_session_window": _REPLIES, "max_sessions": count + 1}
         cluster = RealFilesCluster(SynchronousTestCase(), root, kept_journals.application, **settings)
         node = _Node(cluster, count)
         for _ in range(_REPLIES):

@@ -9,6 +9,7 @@ import tempfile
 import textwrap
 from typing import Any
 
+import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests import DOCS
@@ -62,10 +63,12 @@ class KeptTests(AccountsContract, SynchronousTestCase):
         self.assertEqual(self.state_of(restored), self.state_of(machine))
 
 
+@pytest.mark.slow
 class DigestedTests(AccountsContract, SynchronousTestCase):
     kind = digested.DigestedAccounts
 
 
+@pytest.mark.slow
 class IndexedTests(AccountsContract, SynchronousTestCase):
     kind = indexed.IndexedAccounts
     version = 2

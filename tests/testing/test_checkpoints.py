@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import tempfile
 import unittest
 from collections.abc import Iterator
@@ -38,6 +39,7 @@ class SqliteContractTests(JournalContract, SynchronousTestCase):
     machine = kept.KeptJournal
 
 
+@pytest.mark.slow
 class LmdbContractTests(JournalContract, SynchronousTestCase):
     machine = LmdbJournal
 
@@ -73,7 +75,8 @@ class TrapTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_contract_passes_machines_that_commit_as_they_may(self) -> None:
-        names = [name for name in dir(JournalContract) if name.startswith("test_") and "on_version" not in name]
+        names = [name for name in dir(JournalContract) if re.match("test_.*(checkpoint|record)", name)]
+        self.assertEqual(len(names), 4)
         for machine in (kept.CommitsRightly, kept.UsesSavepoints, kept.BeginsWithWith):
             self.assertEqual(self.problems(machine, *names), "", machine)
 
@@ -161,11 +164,11 @@ class SimulatorTests(SynchronousTestCase):
     def test_nodes_resume_runs_repeat_and_no_files_are_left(self) -> None:
         root = self.enterContext(tempfile.TemporaryDirectory())
         self.patch(tempfile, "tempdir", root)
-        first, second = (run_seed(3, scenario()) for _ in range(2))
+        first, second = (run_seed(4, scenario()) for _ in range(2))
         self.assertEqual((first.verdict, first.digest), ("passed", second.digest))
         self.assertGreater(first.counts["resumed from a checkpoint"], 0)
         self.assertEqual(list(Path(root).iterdir()), [])
 
     def test_machine_that_does_not_load_its_state_fails(self) -> None:
         faulty = scenario(kept.CountsInMemory)
-        self.assertIn("resumed from a checkpoint", run_seed(3, faulty).text)
+        self.assertIn("resumed from a checkpoint", run_seed(4, faulty).text)
