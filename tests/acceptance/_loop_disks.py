@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import struct
 import subprocess
+import sys
 from collections.abc import Mapping
 
 _SHUTDOWN = 0x8004587D
 """``EXT4_IOC_SHUTDOWN``"""
 _NO_LOG_FLUSH = 2
 """Neither the data nor the journal is written, so all is lost that was not synced."""
+_NEW_MOUNT_NAMESPACE = 0x20000
+"""``CLONE_NEWNS``"""
 
 
 class LoopDisks:
-    """ext4 in a file beside each directory.
+    """ext4 in a file beside each directory. Only this thread, and the processes that it starts later, see the mounts.
 
     :param directories: where to mount, by node id. They are created.
     :raises PermissionError: if this process cannot make or mount the file systems.
@@ -25,6 +29,7 @@ class LoopDisks:
         self._directories = directories
         self._mounted: set[int] = set()
         try:
+            _hide_mounts()
             for node_id, directory in directories.items():
                 os.mkdir(directory, 0o700)
                 with open(f"{directory}.img", "wb") as image:
@@ -60,6 +65,13 @@ class LoopDisks:
     def _unmount(self, node_id: int) -> None:
         _run("umount", self._directories[node_id])
         self._mounted.remove(node_id)
+
+
+def _hide_mounts() -> None:
+    """Enter a mount namespace. A namespace that another program creates would keep a dead file system mounted."""
+    if sys.platform != "linux" or ctypes.CDLL(None).unshare(_NEW_MOUNT_NAMESPACE):
+        raise OSError("there is no mount namespace")
+    _run("mount", "--make-rprivate", "/")
 
 
 def _run(*command: str) -> None:
