@@ -100,6 +100,8 @@ class Client:
         self._timeout = timeout
         self._session = 0
         self._cluster_id = ""
+        self.retryable = RETRYABLE
+        """The statuses after which a request is repeated."""
         self.sequence = 0
         self.retries = 0
         self.refusal = ""
@@ -152,7 +154,7 @@ class Client:
                     if response.code < 400:
                         return response
                     problem = f"node {node_id}: {response.code} {response.body.decode(errors='replace').strip()}"
-                    if response.code not in RETRYABLE:
+                    if response.code not in self.retryable:
                         raise ClusterFailed(f"{request.method} {request.path} of session {self._session}: {problem}")
             self._harness.check_running()
             self.retries += 1
