@@ -343,7 +343,7 @@ class VersionTests(KeptTestCase):
         self.assertEqual(self.keys(3), "A B")
         self.cluster.stop(3)
         self.restart(NotesVersions, version=2, node_id=3)
-        self.assert_rebuilt("no checkpoint", "a b", 3)
+        self.assert_rebuilt("in doubt", "a b", 3)
 
     def test_crash_inside_on_version_leaves_nothing_of_it(self) -> None:
         commits = []
@@ -426,10 +426,10 @@ class DifferenceTests(KeptTestCase):
     def test_difference_clears_the_record_at_once_and_a_replay_heals_the_member(self) -> None:
         self.let_member_differ(Shouts)
         self.cluster.until(self.stands_aside)
-        self.assertEqual(self.sql("SELECT record FROM checkpoint", node_id=3), [(b"",)])
+        self.assertEqual(self.sql("SELECT record FROM checkpoint", node_id=3), [(b"in doubt",)])
         self.restart(KeptJournal, node_id=3)
         self.cluster.until(lambda: not self.stands_aside())
-        self.assert_rebuilt("no checkpoint", "a b", 3)
+        self.assert_rebuilt("in doubt", "a b", 3)
 
         self.cluster.until(lambda: not parts(self.node).agreement.knows_of_difference)
         self.wait(1.1)
@@ -439,7 +439,7 @@ class DifferenceTests(KeptTestCase):
     def test_mark_of_a_difference_is_enough_if_a_power_cut_has_undone_that(self) -> None:
         class KeepsRecord(Shouts):
             def checkpoint(self, record):
-                if record:
+                if record != b"in doubt":
                     super().checkpoint(record)
 
         self.let_member_differ(KeepsRecord)

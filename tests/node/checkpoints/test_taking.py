@@ -15,6 +15,7 @@ from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import parts
 from zlayer_consensus.errors import ApplyFailed, StorageFailed
 from zlayer_consensus.node._snapshots import _checkpoints, _policy
+from zlayer_consensus.node._snapshots._checkpoint_record import IN_DOUBT
 
 
 class Watched(KeptJournal):
@@ -151,12 +152,12 @@ class TimeTests(WatchedTestCase):
             self.cluster.stop(1)
             self.assertNotIn("snapshot", calls)
 
-    def test_record_is_empty_while_the_release_awaits_the_rise(self) -> None:
+    def test_record_is_in_doubt_while_the_release_awaits_the_rise(self) -> None:
         self.start_idle()
         self.restart(Watched, version=2, hold_feature_levels=True)
         self.write_and_wait("b")
-        self.assertEqual(self.machine().records[-1], (2, b""))
-        self.assertEqual({record for _, record in self.machine().records}, {b""})
+        self.assertEqual(self.machine().records[-1], (2, IN_DOUBT))
+        self.assertEqual({record for _, record in self.machine().records}, {IN_DOUBT})
 
 
 class SizeTests(WatchedTestCase):
@@ -191,8 +192,8 @@ class SizeTests(WatchedTestCase):
         shutil.rmtree(self.work())
         self.restart()
         self.assertEqual(self.keys(), "a b c d e f g")
-        self.assertIn(b"", [record for count, record in self.machine().records if 1 < count < 7])
-        self.assertEqual({record for count, record in self.machine().records if count < 7}, {b""})
+        self.assertIn(IN_DOUBT, [record for count, record in self.machine().records if 1 < count < 7])
+        self.assertEqual({record for count, record in self.machine().records if count < 7}, {IN_DOUBT})
 
 
 class SnapshotPolicyTests(KeptTestCase):
@@ -316,6 +317,15 @@ class FailureTests(KeptTestCase):
         self.machine().db.rollback()
         self.assertIsInstance(self.cluster.outcome(self.node.propose(Write("c"))), Failure)
         self.assert_stops_and_heals("has rolled back", "a b c")
+
+    def test_rollback_stops_the_node_also_while_its_release_awaits_the_rise(self) -> None:
+        self.start()
+        self.write_and_wait("a")
+        self.restart(version=2, hold_feature_levels=True)
+        self.write_and_wait("b")
+        self.write("c")
+        self.machine().db.rollback()
+        self.assertIn("has rolled back", str(self.cluster.result(self.node.when_stopped())))
 
     def test_rollback_is_not_saved_in_a_snapshot(self) -> None:
         for save in (lambda: self.node.snapshot(), lambda: self.node.shutdown()):

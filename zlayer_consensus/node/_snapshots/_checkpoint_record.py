@@ -18,6 +18,9 @@ from .._state._applied import AppliedState
 _FORMAT: Final = b"\x01"
 _CHECKSUM_BYTES: Final = 4
 
+IN_DOUBT: Final = b"in doubt"
+"""Stands for the record of a state that no start may resume. An empty one would not show a rollback."""
+
 
 class CheckpointRecord(NamedTuple):
     """The fields of a record, in the order in which they are stored."""

@@ -27,7 +27,7 @@ from .._state._applied import AppliedState
 from .._state._disk_space import DiskSpaceMonitor
 from .._writes._applier import Applier
 from ._builder import SnapshotBuilder
-from ._checkpoint_record import CheckpointRecord
+from ._checkpoint_record import IN_DOUBT, CheckpointRecord
 from ._policy import SnapshotPolicy, published_index
 
 CHECKPOINT_BYTES: Final = 8 << 20
@@ -151,7 +151,7 @@ class Checkpoints(Part):
 
         started = self._clock.seconds()
         situation = self._situation
-        record = b""
+        record = IN_DOUBT
         if not situation.is_in_doubt:
             record = CheckpointRecord.of(self._node, applied, self._space.unsaved_bytes).encode()
 
@@ -167,7 +167,7 @@ class Checkpoints(Part):
         self._last_bytes = applied.bytes
         self._record_bytes = len(record)
         self._interval = max(_SECONDS, _REST_FACTOR * (self._clock.seconds() - started))
-        self._node.checkpoint_taken.send(record)
+        self._node.checkpoint_taken.send(b"" if situation.is_in_doubt else record)
 
     def _before_change(self) -> None:
         if self._is_dropped:

@@ -17,7 +17,7 @@ from .._execution._replies import describe
 from .._members._run_ids import RunIds
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._sessions import SessionLoader, SessionTable
-from ._checkpoint_record import CheckpointRecord
+from ._checkpoint_record import IN_DOUBT, CheckpointRecord
 
 
 class _Unusable(Exception):
@@ -83,6 +83,8 @@ class Resuming(Part):
     async def _decode(self, data: bytes) -> _Checkpoint:
         if not data:
             raise _Unusable("its machine has no checkpoint")
+        if data == IN_DOUBT:
+            raise _Unusable("its last checkpoint is of a state that was in doubt")
         try:
             record = CheckpointRecord.decode(data)
             return _Checkpoint(record, record.point(), await self._load_sessions(record.sessions))
