@@ -124,7 +124,7 @@ class UpgradeTests(SynchronousTestCase):
     """Nodes are restarted with another release of the application."""
 
     def run_with(self) -> Outcome:
-        plan = Plan.draw(7)
+        plan = Plan.draw(1)
         return run_plan(plan.evolve(faults=(Fault(0.2 * plan.knobs.duration, "upgrade", 1),)))
 
     @pytest.mark.slow
