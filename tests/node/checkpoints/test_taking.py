@@ -157,7 +157,7 @@ class TimeTests(WatchedTestCase):
         self.restart(Watched, version=2, hold_feature_levels=True)
         self.write_and_wait("b")
         self.assertEqual(self.machine().records[-1], (2, IN_DOUBT))
-        self.assertEqual({record for _, record in self.machine().records}, {IN_DOUBT})
+        self.assertEqual({record for _, record in self.machine().records}, {IN_DOUBT, b""})  # that is of restore
 
 
 class SizeTests(WatchedTestCase):
@@ -193,7 +193,7 @@ class SizeTests(WatchedTestCase):
         self.restart()
         self.assertEqual(self.keys(), "a b c d e f g")
         self.assertIn(IN_DOUBT, [record for count, record in self.machine().records if 1 < count < 7])
-        self.assertEqual({record for count, record in self.machine().records if count < 7}, {IN_DOUBT})
+        self.assertEqual({record for count, record in self.machine().records if count < 7}, {IN_DOUBT, b""})
 
 
 class SnapshotPolicyTests(KeptTestCase):
