@@ -10,7 +10,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from zlayer_consensus._calls.clock_timing import ClockTiming
 from zlayer_consensus._calls.sessions import WINDOW, Sessions
-from zlayer_consensus._calls.waiting import Waiter
+from zlayer_consensus._calls.synchronization import Waiter
 from zlayer_consensus.errors import DeadlineExceeded, OutcomeUnknown, SessionExpired, SessionSequenceStale
 
 

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, NoReturn
 from twisted.internet.defer import CancelledError, Deferred, DeferredQueue, TimeoutError, maybeDeferred
 
 from .._calls.application import Calls
-from .._calls.waiting import Event, Timing, wait
+from .._calls.synchronization import Event, Timing, wait
 from ..client import Lease, run_process, while_leased
 from .reactor import PrivateReactor, result_of
 

@@ -10,7 +10,7 @@ from itertools import count, islice
 from typing import Final, TypeVar
 
 from ..errors import DeadlineExceeded, OutcomeUnknown, OutOfSpace, SessionExpired, SessionSequenceStale
-from .waiting import Event, Slots, Timing, wait
+from .synchronization import Event, Slots, Timing, wait
 
 _T = TypeVar("_T")
 WINDOW: Final = 64

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import IO, Any, TypeVar, cast
 
 from .._adapters.leases import Holder, Run, run_job
-from .._calls.waiting import Event
+from .._calls.synchronization import Event
 from ..client import AsyncioDriver, Lease
 from ._calls import Calls
 

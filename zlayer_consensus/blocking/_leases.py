@@ -10,7 +10,7 @@ from typing import IO, Any, TypeVar, cast
 from .._adapters.leases import Holder, Run, run_job
 from .._adapters.process import this_process
 from .._calls.leases import lease_ended
-from .._calls.waiting import Timing, wait
+from .._calls.synchronization import Timing, wait
 from .._util.functions import check_has_run
 from ..client import run_blocking
 from ._calls import Calls

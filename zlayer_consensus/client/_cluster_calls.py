@@ -9,7 +9,7 @@ from copy import copy
 from typing import Any, Final, TypeVar
 from urllib.parse import urlencode
 
-from .._calls import waiting
+from .._calls import synchronization
 from .._calls.members import check_member, check_role
 from .._calls.retries import is_temporary, retry_delays
 from .._calls.timeouts import check_timeout
@@ -156,7 +156,7 @@ class ClusterCalls:
                     return status.leader_id
                 self.connection.try_another()  # this one may be cut off
 
-            await waiting.wait(driver, min(next(delays), end - driver.seconds()), driver.closed)
+            await synchronization.wait(driver, min(next(delays), end - driver.seconds()), driver.closed)
             if driver.seconds() >= end:
                 raise DeadlineExceeded("waiting for a leader", timeout or 0) from failure
 

@@ -21,7 +21,7 @@ from zope.interface import implementer
 
 from .. import aio, blocking
 from .._adapters.leases import Background
-from .._calls.waiting import Event, wait
+from .._calls.synchronization import Event, wait
 from .._encoding.raft_types import Request, Response
 from .._http import LimitedSite
 from ..client import ApplicationClient, AsyncioLoop, ClusterCalls, Exchange, TreqDriver

@@ -8,7 +8,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias
 
-from ..._calls.waiting import Event
+from ..._calls.synchronization import Event
 from ..._util.name_lookups import CACHE_SECONDS, RETRY_SECONDS, start_lookup
 
 Address: TypeAlias = tuple[int, tuple[Any, ...]]

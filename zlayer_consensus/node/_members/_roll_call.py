@@ -27,7 +27,7 @@ from .._base._context import NodeContext, Part
 from .._base._problems import RELEASE_DIFFERS, DetectedProblem
 from ._address_book import AddressBook
 from ._adoption import Adoption, is_initial
-from ._waiting import RETRY_FROM, RETRY_TO, WaitLog
+from ._bootstrap_log import RETRY_FROM, RETRY_TO, WaitLog
 
 NOT_WAITING = "does not wait for this command: it is still starting, or needs existing = true and no join"
 

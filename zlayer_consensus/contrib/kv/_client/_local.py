@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from ...._access.rights import ANYBODY
 from ...._calls.clock_timing import ClockTiming
 from ...._calls.retries import retry_delays
-from ...._calls.waiting import Slots, reply_margin
+from ...._calls.synchronization import Slots, reply_margin
 from ...._util.deferreds import for_caller
 from ....client import EndSignal
 from ....errors import ClientClosed, OutcomeUnknown, Overloaded
