@@ -203,10 +203,16 @@ class NodeTests(BrowserTestCase):
         address = self.cluster.nodes[1].client_address.replace("127.0.0.1", "tunnel.localhost")
         self.browser.get(f"http://{address}/ui/#token={TOKEN}")
         self.wait_until(lambda: self.text("verdict") == "Healthy")
+        self.browser.execute_script(
+            "const original = fetch; window.called = [];"
+            "window.fetch = (url, options) => (called.push(new URL(url).host), original(url, options));"
+        )
 
         self.cluster.kill(1)
         self.wait_until(lambda: self.text("verdict") == "Not connected")
         self.assertRegex(self.text("summary"), f"^{address} does not respond. Other members may still work")
+        called = self.wait_until(lambda: self.browser.execute_script("return called"))
+        self.assertEqual(set(called), {address})
 
     def test_page_of_a_removed_node_names_the_pages_of_the_members(self) -> None:
         self.let_lead(2)

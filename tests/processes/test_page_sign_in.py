@@ -29,6 +29,9 @@ class SignInTests(BrowserTestCase):
         self.browser.get(page)
         self.enter("file:///tmp/dev/page.html")
         self.assertIn("Open it in the browser", self.text("login-note"))
+        self.enter(f"http://127.0.0.1:1/ui/#token={TOKEN}")
+        self.assertIn("This address is for 127.0.0.1:1", self.text("login-note"))
+        self.assertIsNone(self.browser.execute_script("return sessionStorage.getItem('token')"))
 
         self.enter(f" {page}#token={TOKEN} ")
         self.wait_until(lambda: "node-1 leads" in self.text("summary"))

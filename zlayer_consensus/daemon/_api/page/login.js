@@ -1,6 +1,6 @@
 // The form that asks for a token.
 
-import { challenger, flawOf, storeToken, storedToken, tokenIn } from "./token.js";
+import { challenger, flawOf, flawOfAddress, storeToken, storedToken, tokenIn } from "./token.js";
 
 const form = document.getElementById("login");
 const field = document.getElementById("token");
@@ -67,7 +67,7 @@ export function onToken(retry) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
     const text = field.value.trim();
-    const flaw = flawOf(tokenIn(text));
+    const flaw = flawOfAddress(text) || flawOf(tokenIn(text));
     conclude(flaw);
     if (flaw) {
       field.select();

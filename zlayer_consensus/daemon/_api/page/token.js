@@ -45,6 +45,17 @@ export function tokenIn(text) {
   return inAddress ?? text.replace(/^(Authorization:\s*)?Bearer\s+/i, "");
 }
 
+const asNumber = (host) => host.toLowerCase().replace(/^localhost:/, "127.0.0.1:");
+
+/** Whether HOST:PORT is the address of this page. */
+export const isOwnHost = (host) => asNumber(host) === asNumber(location.host);
+
+/** Why the token in a text must not be sent: it is in the address of another node, which may be of another cluster. */
+export function flawOfAddress(text) {
+  const [, host] = text.match(/^https?:\/\/([^/]+)\//i) ?? [];
+  return host && !isOwnHost(host) ? `This address is for ${host}. Open it in the browser.` : "";
+}
+
 /** Store the token in a text; see tokenIn. That in an address holds at all nodes. */
 export function storeToken(text) {
   sessionStorage.setItem(TOKEN, tokenIn(text));
