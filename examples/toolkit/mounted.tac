@@ -1,4 +1,8 @@
-"""A member that serves its peers in its own site, with the site's TLS. Start it with NODE set to 1, 2 and 3."""
+"""A member that serves its peers in its own site, with the site's TLS.
+
+It needs peers.token, authority.pem, certificate.pem and key.pem in the current directory.
+Start it for each NODE from 1 to 3: NODE=1 PYTHONPATH=. twistd --pidfile= -ny mounted.tac
+"""
 
 import os
 

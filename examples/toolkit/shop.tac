@@ -1,4 +1,4 @@
-"""A node beside a web site. Start it three times, with the environment variable NODE set to 1, 2 and 3."""
+"""A node beside a web site. Start it for each NODE from 1 to 3: NODE=1 PYTHONPATH=. twistd --pidfile= -ny shop.tac"""
 
 import os
 

@@ -1,4 +1,4 @@
-"""Tests that the transport keeps its contract."""
+"""Tests that the transport keeps its contract. Run them with: python -m twisted.trial test_transport"""
 
 from transport import TcpNetwork
 from twisted.internet import reactor
