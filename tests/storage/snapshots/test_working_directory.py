@@ -77,6 +77,15 @@ class WorkingDirectoryTests(SynchronousTestCase):
         self.successResultOf(self.store().open())
         self.assertEqual((self.machine.file.parent, self.machine.found), (self.work, []))
 
+    def test_mount_point_stays_and_gets_a_directory(self) -> None:
+        (self.work / "lost+found").mkdir(parents=True)
+        self.patch(os.path, "ismount", lambda path: path == str(self.work))
+        store = self.store()
+        self.successResultOf(store.open())
+        self.assertEqual((self.machine.file.parent, self.machine.found), (self.work / "files", []))
+        self.successResultOf(store.close())
+        self.assertEqual(os.listdir(self.work), ["lost+found"])
+
     def test_working_directory_is_deleted_after_state_machine_has_closed(self) -> None:
         closing: Deferred[None] = Deferred()
         self.patch(self.machine, "close", lambda: closing)

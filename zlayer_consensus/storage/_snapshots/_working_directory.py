@@ -21,6 +21,8 @@ class WorkingDirectory:
     def __init__(self, path: str | None) -> None:
         self._path = None if path is None else os.path.abspath(path)
         self._is_temporary = path is None
+        if self._path is not None and os.path.ismount(self._path):  # that can be neither renamed nor deleted
+            self._path = os.path.join(self._path, "files")
 
     def kept(self) -> str | None:
         """Return the path, if an earlier run has left files there."""
