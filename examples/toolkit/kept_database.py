@@ -3,7 +3,7 @@
 import json
 import os
 import sqlite3
-from contextlib import closing
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
 from zope.interface import implementer
@@ -32,11 +32,12 @@ class Balance(zc.Query[int]):
 class Accounts:
     def open(self, directory):
         self.path = os.path.join(directory, "accounts.sqlite")
-        self.db = sqlite3.connect(self.path)
-        self.db.execute("PRAGMA journal_mode = WAL")  # a snapshot reads while commands write
-        self.db.execute("PRAGMA synchronous = FULL")  # with NORMAL, a power cut may cost a rebuild; never use OFF
-        self.db.execute(f"CREATE TABLE IF NOT EXISTS accounts {COLUMNS}")
-        self.db.execute("CREATE TABLE IF NOT EXISTS checkpoint (id INTEGER PRIMARY KEY, record BLOB)")
+        with disk_errors(self.path):
+            self.db = sqlite3.connect(self.path)
+            self.db.execute("PRAGMA journal_mode = WAL")  # a snapshot reads while commands write
+            self.db.execute("PRAGMA synchronous = FULL")  # with NORMAL, a power cut may cost a rebuild; never OFF
+            self.db.execute(f"CREATE TABLE IF NOT EXISTS accounts {COLUMNS}")
+            self.db.execute("CREATE TABLE IF NOT EXISTS checkpoint (id INTEGER PRIMARY KEY, record BLOB)")
 
     def close(self):
         self.db.close()  # without a commit
@@ -53,12 +54,8 @@ class Accounts:
         return row[0] if row else b""
 
     def apply(self, command, context):
-        try:
+        with disk_errors(self.path):
             return self.execute(command)
-        except sqlite3.DatabaseError as error:
-            if getattr(error, "sqlite_errorcode", 0) & 0xFF in DISK_ERRORS:
-                raise StorageFailed("write", self.path, str(error)) from error
-            raise
 
     def execute(self, command):
         account = command.account
@@ -82,6 +79,10 @@ class Accounts:
     async def restore(self, chunks):
         if await anext(chunks, None) != FORMAT:
             raise ValueError("this is not a snapshot of accounts")
+        with disk_errors(self.path):
+            await self.replace_accounts(chunks)
+
+    async def replace_accounts(self, chunks):
         self.db.execute("DROP TABLE IF EXISTS incoming")
         self.db.execute(f"CREATE TABLE incoming {COLUMNS}")
         count = 0
@@ -94,6 +95,16 @@ class Accounts:
         # Only now: reads see the old state until the new one is complete.
         self.db.execute("DROP TABLE accounts")
         self.db.execute("ALTER TABLE incoming RENAME TO accounts")
+
+
+@contextmanager
+def disk_errors(path):
+    try:
+        yield
+    except sqlite3.DatabaseError as error:
+        if getattr(error, "sqlite_errorcode", 0) & 0xFF in DISK_ERRORS:
+            raise StorageFailed("write", path, str(error)) from error
+        raise
 
 
 def chunks_of(reader, rows):

@@ -52,6 +52,14 @@ class KeptTests(AccountsContract, SynchronousTestCase):
         machine.db.execute("DROP TABLE accounts")
         self.assertRaises(sqlite3.OperationalError, machine.apply, kept.Book("anna", 1), None)
 
+    def test_full_disk_in_restore_is_reported_as_a_failure_of_the_disk(self) -> None:
+        machine = self.make_machine()
+        self.run_commands(machine, [kept.Book("x" * 100_000, 1)])
+        machine.checkpoint(b"")
+        restored = self.make_machine()
+        restored.db.execute("PRAGMA max_page_count = 1")
+        self.assertRaises(StorageFailed, self.restore_into, restored, machine.snapshot(1))
+
     def test_restore_of_many_chunks_commits_on_the_way_and_loses_nothing(self) -> None:
         machine = self.make_machine()
         restored = self.make_machine()
