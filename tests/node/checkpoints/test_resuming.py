@@ -6,7 +6,7 @@ import shutil
 import sqlite3
 import zlib
 
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
@@ -24,7 +24,7 @@ from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts
 from zlayer_consensus.errors import ReplayDiverged, StateDiverged, StorageCorrupt, StorageFailed, VersionTooOld
 from zlayer_consensus.node._snapshots._checkpoint_record import CheckpointRecord
-from zlayer_consensus.storage import IStopsIfDiverged, MemStateMachine
+from zlayer_consensus.storage import FileLogStore, IStopsIfDiverged, MemStateMachine
 
 
 class Shouts(NotesVersions):
@@ -274,6 +274,17 @@ class RebuildTests(KeptTestCase):
         self.restart(KeptJournal)
         self.assert_resumed("a b")
 
+    def test_damaged_log_refuses_a_rebuild_and_leaves_the_files(self) -> None:
+        self.restart()
+        self.write_and_wait("c", pad="x" * 1000)
+        self.kill()
+        damage = StorageCorrupt("the log", 0, "an entry is damaged")  # a start reads only the last segment
+        patch = self.patch(FileLogStore, "read", lambda *_arguments: fail(damage))
+        self.assertRaises(StorageCorrupt, self.restart, KeptJournal, version=2)
+        patch.restore()
+        self.restart(KeptJournal)
+        self.assert_resumed("a b c")
+
     def test_directory_is_renamed_before_it_is_deleted(self) -> None:
         def dies(path: str, **_options: object) -> None:
             if self.work().with_suffix(".old").exists():
@@ -369,7 +380,7 @@ class VersionTests(KeptTestCase):
         self.assertEqual((2 in commits, self.work().exists()), (False, False))
         as_after_a_kill.rename(self.work())
         self.restart(NotesVersions, version=2)
-        self.assert_rebuilt("no checkpoint", "a version 2")
+        self.assert_rebuilt("in doubt", "a version 2")
 
 
 class InstallationTests(KeptTestCase):
@@ -388,6 +399,15 @@ class InstallationTests(KeptTestCase):
         self.wait(1.1)
         self.restart(node_id=3)
         self.assert_resumed("a b c", 3)
+
+    def test_rollback_is_noticed_before_the_first_checkpoint_after_an_installation(self) -> None:
+        self.fall_behind()
+        self.restart(node_id=3)
+        self.cluster.until(lambda: bool(self.logged("installed the leader's snapshot")))
+        self.write("d")
+        self.machine(3).db.rollback()
+        self.wait(1.1)
+        self.assertIn("has rolled back", str(self.successResultOf(self.cluster.nodes[3].when_stopped())))
 
     def test_no_checkpoint_comes_inside_an_installation_and_a_crash_there_rebuilds(self) -> None:
         events = []

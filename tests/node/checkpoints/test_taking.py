@@ -327,6 +327,26 @@ class FailureTests(KeptTestCase):
         self.machine().db.rollback()
         self.assertIn("has rolled back", str(self.cluster.result(self.node.when_stopped())))
 
+    def test_rollback_stops_the_node_before_the_next_entry_of_its_slice(self) -> None:
+        self.start(RollsBackRefusals)
+        self.write_and_wait("a")
+        self.write("b")
+        calls = [self.node.propose(Write(key)) for key in ("refused", "c")]
+        outcomes = [self.cluster.outcome(call) for call in calls]
+        self.assertIsInstance(outcomes[1], Failure)
+        self.assert_stops_and_heals("has rolled back", "a b c")
+
+    def test_rollback_is_noticed_before_the_first_checkpoint_after_a_rebuild(self) -> None:
+        self.start()
+        self.write("a")
+        self.cluster.stop(1)
+        shutil.rmtree(self.work())
+        self.restart()
+        self.write("b")
+        self.machine().db.rollback()
+        self.cluster.outcome(self.node.shutdown())
+        self.assert_stops_and_heals("has rolled back", "a b")
+
     def test_rollback_is_not_saved_in_a_snapshot(self) -> None:
         for save in (lambda: self.node.snapshot(), lambda: self.node.shutdown()):
             self.start()
@@ -337,7 +357,8 @@ class FailureTests(KeptTestCase):
             self.assert_stops_and_heals("has rolled back", "a b")
 
     def test_machine_that_does_not_drop_its_record_stops_the_node(self) -> None:
-        self.start(ForgetsToDrop)
-        self.cluster.outcome(self.node.propose(Write("a")))
+        self.start()
+        self.write_and_wait("a")
+        self.restart(ForgetsToDrop)
         self.assertRegex(str(self.cause()), "after drop_checkpoint")
         self.assertTrue(parts(self.node).checkpoints.has_failed)

@@ -86,10 +86,16 @@ class Checkpoints(Part):
 
         self._timer = Timer(node.clock, self._tick)
         self._timer.start(self._interval)
-        applier.before_next_change = self._before_change
+        applier.before_change = self._before_change
+        applier.loaded.connect(self._commit_loaded_state)
         applier.subscribe(self._entries_applied)
         agreement.compared.connect(self._compared)
         builder.starting.connect(self._take_if_new)
+
+    def start(self) -> None:
+        """Commit the state, unless the node has resumed from it."""
+        if not self._call("last_checkpoint", self._machine.last_checkpoint):
+            self._commit_loaded_state()
 
     # When one is due
 
@@ -103,7 +109,6 @@ class Checkpoints(Part):
             self._take_if_new()
         elif self._may_call:
             self._check_transaction()
-        self._applier.before_next_change = self._before_change
 
     def _compared(self, _differs_after: int) -> None:
         if self._agreement.knows_of_difference:
@@ -161,7 +166,6 @@ class Checkpoints(Part):
             return
 
         self._is_dropped = False
-        self._applier.before_next_change = self._before_change  # a callback may have asked for it between two entries
         self._last = situation
         self._last_at = started
         self._last_bytes = applied.bytes
@@ -169,9 +173,15 @@ class Checkpoints(Part):
         self._interval = max(_SECONDS, _REST_FACTOR * (self._clock.seconds() - started))
         self._node.checkpoint_taken.send(b"" if situation.is_in_doubt else record)
 
+    def _commit_loaded_state(self) -> None:
+        """Give the files a record, without which a rollback would silently undo ``restore`` and later entries."""
+        self._call("checkpoint", self._machine.checkpoint, IN_DOUBT)
+        self._is_dropped = False
+        self._node.checkpoint_taken.send(b"")
+
     def _before_change(self) -> None:
         if self._is_dropped:
-            self._check_transaction()  # a reader may have rolled back, and the next result would then be wrong
+            self._check_transaction()  # after a rollback, the next result would be wrong
         else:
             self._call("drop_checkpoint", self._machine.drop_checkpoint)
             self._is_dropped = True

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 
 from ...raft import RecoveredState, SnapshotPoint
-from ...storage import IStateMachineStore, MachineFiles, log_has
+from ...storage import ILogStore, IStateMachineStore, MachineFiles, log_has
 from .._base._checked import open_machine_empty
 from .._base._context import NodeContext, Part
 from .._execution._replies import describe
@@ -37,9 +37,16 @@ class Resuming(Part):
     """
 
     def __init__(
-        self, node: NodeContext, store: IStateMachineStore, files: MachineFiles, start: RecoveredState, run_ids: RunIds
+        self,
+        node: NodeContext,
+        log_store: ILogStore,
+        store: IStateMachineStore,
+        files: MachineFiles,
+        start: RecoveredState,
+        run_ids: RunIds,
     ) -> None:
         super().__init__(node)
+        self._log_store = log_store
         self._store = store
         self._files = files
         self._start = start
@@ -48,7 +55,7 @@ class Resuming(Part):
     async def resume(self, applied: AppliedState) -> bool:
         """Adopt the last checkpoint, or else open the machine in an empty directory; return whether it was adopted.
 
-        :raises StorageCorrupt: if the state would have to be rebuilt from a damaged snapshot. The files stay then.
+        :raises StorageCorrupt: if the state would have to be rebuilt from a damaged snapshot or log. The files stay.
         """
         self._lifecycle.start_phases.begin("opening its working directory")
         if not await self._files.exist():
@@ -67,7 +74,10 @@ class Resuming(Part):
             return True
 
         await self._files.abandon()
+
+        # If the snapshot or the log is damaged, the files may be the last copy of the state.
         await self._verify_snapshot()
+        await self._verify_log()
         self._lifecycle.start_phases.begin("emptying its working directory")
         await open_machine_empty(self._store)
         return False
@@ -139,7 +149,6 @@ class Resuming(Part):
         self._log.info(text, node=self._me.node_id, index=applied.index)
 
     async def _verify_snapshot(self) -> None:
-        """Read the newest snapshot. If that is damaged, the files may be the last copy of the state."""
         if self._start.snapshot is None:
             return
         self._lifecycle.start_phases.begin(f"verifying its snapshot of entry {self._start.last_applied}")
@@ -149,6 +158,14 @@ class Resuming(Part):
                 await reader.read(part, 0, 1)  # the store verifies a part as a whole before it returns any of it
         finally:
             reader.close()
+
+    async def _verify_log(self) -> None:
+        self._lifecycle.start_phases.begin("verifying its log")
+        index = self._start.last_applied
+        last = self._start.last.index
+        while index < last:
+            entries = await self._log_store.read(index + 1, last, self._node.chunk_sizes.apply_bytes)
+            index = entries[-1].index
 
     def _log_rebuild(self, reason: str) -> None:
         if self._start.last.index:  # a new node has nothing to rebuild
