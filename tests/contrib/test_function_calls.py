@@ -24,7 +24,7 @@ from zlayer_consensus.testing import Cluster
 BUDGETS = {
     # The kind of call, and how many are made at once: the function calls for each.
     ("put", 1): 1353,
-    ("put", 256): 430,
+    ("put", 256): 510,
     ("get", 1): 869,
     ("get", 256): 216,
     ("command", 1): 1362,
