@@ -239,7 +239,8 @@ def test_class_with_timers_passes_the_simulator(kind: Any) -> None:
         calls = [Alarms.set([text], random.random()), Alarms.cancel(text), Alarms.refuse(), kind.rung()]
         return random.choices(calls, [6, 1, 1, 2])[0]
 
-    assert simulate(kind, commands=commands, seeds=(152, 225, 317)).verdicts["passed"] >= 2
+    report = simulate(kind, commands=commands, always_refused=["refuse"], seeds=(152, 225, 317))
+    assert report.verdicts["passed"] >= 2
 
 
 @dataclass
