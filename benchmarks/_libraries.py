@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -19,6 +20,7 @@ __all__ = ["IN_PLAIN_SITE", "LIBRARY_CALLERS", "OVER_STREAMS", "SETUPS", "measur
 LIBRARY_CALLERS: Final = (1, 4, 16, 64, 1000)
 IN_PLAIN_SITE: Final = f"{OURS}, HttpNetwork in a plain Site"
 OVER_STREAMS: Final = f"{OURS}, StreamNetwork and raft_site"
+_PEERS: Final = ("_pysyncobj", "_hashicorp")
 _SETTLE_SECONDS: Final = 4
 """PySyncObj drops a connection that was silent for 3.5 s, so only an election soon after another one finds it open."""
 
@@ -63,9 +65,23 @@ def measure_libraries(directory: str, rounds: int, seconds: float) -> Iterator[R
     missing = {"_pysyncobj": missing_pysyncobj(), "_hashicorp": missing_hashicorp()}
     setups = {name: setup for name, setup in SETUPS.items() if not missing.get(setup.module)}
 
-    measure = partial(_measure_round, os.path.join(directory, "cluster"), seconds)
+    measure = partial(_measure_or_repeat, os.path.join(directory, "cluster"), seconds)
     for row in measure_in_rounds(setups, rounds, measure):
         yield row | {"syncs": "yes" if setups[row["cluster"]].syncs else "no"}
+
+
+def _measure_or_repeat(directory: str, seconds: float, setup: Setup) -> dict[str, float]:
+    """Give a peer's cluster that hangs a second attempt, and say so. If one of ours hangs, the benchmark ends."""
+    try:
+        return _measure_round(directory, seconds, setup)
+    except TimeoutError as error:
+        error.add_note(f"in a round of {setup}")
+        if setup.module not in _PEERS:
+            raise
+
+    print(f"The cluster of {setup} has hung, so its round is repeated.", file=sys.stderr)
+    shutil.rmtree(directory)
+    return _measure_round(directory, seconds, setup)
 
 
 def _measure_round(directory: str, seconds: float, setup: Setup) -> dict[str, float]:
