@@ -156,6 +156,11 @@ def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
 
 
 @pytest.mark.slow
+def test_member_is_restarted_whose_migration_fails_just_as_its_disk_gets_space() -> None:
+    assert run_seed(400, _shop.scenario).verdict == "passed"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [2, 20], ids=["a leader crashes", "it crashes after a command that SQLite rolled back"]
 )

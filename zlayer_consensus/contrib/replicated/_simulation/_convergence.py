@@ -5,10 +5,15 @@ The quorum first has to converge with the releases that it has, apart from broke
 
 from __future__ import annotations
 
+from typing import Final
+
 from ...._seam import Convergence, Host, Process
 from ....status import Status
 from ._faults import PAUSE_LIMITS
 from ._process import of_class
+
+_ROOM_BYTES: Final = 1 << 20
+"""A simulated disk has less free space only during a fault."""
 
 
 class ClassConvergence(Convergence):
@@ -43,8 +48,14 @@ class ClassConvergence(Convergence):
 
     def _needs_restart(self, host: Host) -> bool:
         # A migration that has failed for lack of space is tried again only after a restart.
-        own = host.node.metrics().release if host.node is not None else None
-        return super()._needs_restart(host) or bool(own and own.unfit)
+        status = host.node.metrics() if host.node is not None else None
+        if status is None or status.release is None:
+            return super()._needs_restart(host)
+
+        # One that has yet to end fails, too, if the node has not measured its disk anew by then.
+        was_cramped = status.free_bytes is not None and status.free_bytes < _ROOM_BYTES
+        will_fail = was_cramped and bool(status.release.pending)
+        return super()._needs_restart(host) or bool(status.release.unfit) or will_fail
 
     def _finish_deploy(self) -> bool:
         """Wait until the best release leads, and give all nodes the same one; False if that cannot be."""
