@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import subprocess
 import sys
 
@@ -82,5 +83,11 @@ class ThreadTests(OnVersionTestCase):
         self.assertEqual((code, "has not ended within 0.1 s" in output), (9, True), output)
 
     def test_ctrl_c_ends_the_wait(self) -> None:
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.default_int_handler))
         code, output = self.check("is_interrupted")
         self.assertEqual((code, "has not ended" in output), (130, False), output)
+
+    def test_ctrl_c_does_not_end_the_wait_of_a_background_job(self) -> None:
+        self.addCleanup(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, signal.SIG_IGN))
+        code, output = self.check("ends_after_interrupt")
+        self.assertEqual((code, "version 2 was rehearsed" in output), (0, True), output)

@@ -67,7 +67,9 @@ def _interruptible(end: Callable[[], object]) -> Iterator[None]:
         received.append(number)
         end()
 
-    former = {number: signal.signal(number, interrupted) for number in (signal.SIGINT, signal.SIGTERM)}
+    # A shell makes its background jobs ignore SIGINT.
+    heeded = [number for number in (signal.SIGINT, signal.SIGTERM) if signal.getsignal(number) != signal.SIG_IGN]
+    former = {number: signal.signal(number, interrupted) for number in heeded}
     try:
         yield
     finally:

@@ -85,6 +85,14 @@ class IsInterrupted(HangsInThread):
         return super().wait()
 
 
+class EndsAfterInterrupt(WaitsForThread):
+    async def wait(self):
+        await super().wait()
+        signal.raise_signal(signal.SIGINT)
+        await super().wait()
+        await super().wait()
+
+
 def _release(machine):
     return zc.Application(machine, name="library", types=TYPES, version=2)
 
@@ -96,3 +104,4 @@ waits_for_thread = _release(WaitsForThread)
 depends_on_process = _release(DependsOnProcess)
 hangs_in_thread = _release(HangsInThread)
 is_interrupted = _release(IsInterrupted)
+ends_after_interrupt = _release(EndsAfterInterrupt)
