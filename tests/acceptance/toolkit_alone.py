@@ -25,7 +25,7 @@ _QUICK_SEED = 4
 """Of the promises. It has a deploy, a transfer, timers and live queries."""
 
 _IMPORT_EVERYTHING = """
-import importlib, os, pkgutil
+import importlib, os, pkgutil, sys
 import zlayer_consensus
 
 assert os.path.samefile(zlayer_consensus.__path__[0], "zlayer_consensus"), "this is not the copy"
@@ -37,6 +37,7 @@ for name in ["zlayer_consensus", *names]:
             getattr(module, exported)
 print(len(names), "modules import without the applications")
 
+sys.path.append("examples/toolkit")  # some programs of the long tests run beside an example
 for package in ("tests.acceptance", "benchmarks"):
     for each in pkgutil.iter_modules(importlib.import_module(package).__path__):
         importlib.import_module(f"{package}.{each.name}")
