@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple
 
 from twisted.internet.defer import Deferred, fail
 from twisted.trial.unittest import SynchronousTestCase
@@ -26,9 +26,12 @@ class SendingCase(SynchronousTestCase):
     """A member needs the leader's snapshot. It gets no chunks: the test replies to them in its place."""
 
     voters: tuple[int, ...] = (1,)
+    timeouts: ClassVar[dict[str, int]] = {}
 
     def setUp(self) -> None:
-        cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0, digest_interval=0, _snapshot_chunk_bytes=CHUNK)
+        cluster = NodeCluster(
+            self, max_in_snapshot_log_to_keep=0, digest_interval=0, _snapshot_chunk_bytes=CHUNK, **self.timeouts
+        )
         cluster.step = 0.02
         self.cluster = cluster
         self.leader = cluster.bootstrap(*self.voters)
@@ -202,7 +205,9 @@ class EndTests(SendingCase):
         self.assertIs(self.cluster.result(self.leader.when_stopped(), 1.0), damage)
 
 
-class LeadershipTests(SendingCase):
+class VotersCase(SendingCase):
+    """The member is one of three voters."""
+
     voters = (1, 2, 3)
 
     def let_a_member_fall_behind(self) -> None:
@@ -212,6 +217,22 @@ class LeadershipTests(SendingCase):
         self.cluster.network.heal()
         self.cluster.network.cut(self.other.peer_address, behind.peer_address)
 
+
+class ShortTimeoutTests(VotersCase):
+    timeouts: ClassVar = {"election_timeout_min_ms": 200, "election_timeout_max_ms": 400, "heartbeat_interval_ms": 50}
+
+    def test_leader_waits_for_a_member_that_is_busy_for_long(self) -> None:
+        self.cluster.step = 0.02
+        term = self.leader.metrics().term
+        self.accept()
+        self.loses_appends_to = self.other.peer_address
+        _ = self.leader.propose(["set", "a", 1]).addErrback(lambda _: None)
+        for _ in range(8):
+            self.reply("busy")
+            self.assertEqual((self.leader.is_leader, self.leader.metrics().term), (True, term))
+
+
+class LeadershipTests(VotersCase):
     def leads_without_commits(self, each_second: Callable[[int], None]) -> bool:
         """Let commits depend on the transfer for a while; return whether the leader still leads."""
         term = self.leader.metrics().term

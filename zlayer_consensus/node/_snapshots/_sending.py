@@ -158,7 +158,9 @@ class _Sender(Part):
                 self._log.warn("The snapshot for node {peer} makes no progress; the transfer ends", peer=self._peer)
                 return None
             if not moved:
-                await self._lifecycle.sleep(next(delays))
+                # A leader that needs this peer steps down if it sees no progress for some election timeouts.
+                pause = min(next(delays), self._config.election_timeout_max)
+                await self._lifecycle.sleep(pause)
         return None
 
     def _leads_peer(self) -> bool:
