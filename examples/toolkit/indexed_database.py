@@ -1,8 +1,8 @@
 """Version 2 of the accounts, with an index by balance. Commands fill it, so that other writes go on meanwhile."""
 
 import json
+from contextlib import closing
 from dataclasses import dataclass
-from itertools import chain
 
 from kept_database import FORMAT, Accounts, Balance, Book
 from zope.interface import implementer
@@ -68,7 +68,7 @@ class IndexedAccounts(Accounts):
         chunks = super().snapshot(version)
         if version < 2:  # that version could not restore the further chunk
             return chunks
-        return chain([PROGRESS + json.dumps(self.next_name()).encode()], chunks)
+        return with_progress(chunks, self.next_name())
 
     async def restore(self, chunks):
         self.db.execute("DELETE FROM by_cents")
@@ -84,6 +84,13 @@ class IndexedAccounts(Accounts):
                 rows = [(cents, name) for name, cents in json.loads(chunk) if self.is_indexed(name)]
                 self.db.executemany("INSERT INTO by_cents VALUES (?, ?)", rows)
             yield chunk
+
+
+def with_progress(chunks, name):
+    with closing(chunks):  # an aborted snapshot closes its connection
+        yield next(chunks)
+        yield PROGRESS + json.dumps(name).encode()
+        yield from chunks
 
 
 def query(accounts, query):

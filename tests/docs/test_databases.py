@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import tempfile
 import textwrap
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -58,7 +59,8 @@ class KeptTests(AccountsContract, SynchronousTestCase):
         machine.checkpoint(b"")
         restored = self.make_machine()
         restored.db.execute("PRAGMA max_page_count = 1")
-        self.assertRaises(StorageFailed, self.restore_into, restored, machine.snapshot(1))
+        with closing(machine.snapshot(1)) as chunks:
+            self.assertRaises(StorageFailed, self.restore_into, restored, chunks)
 
     def test_restore_of_many_chunks_commits_on_the_way_and_loses_nothing(self) -> None:
         machine = self.make_machine()
