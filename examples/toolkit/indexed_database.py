@@ -88,7 +88,7 @@ class IndexedAccounts(Accounts):
 
 def with_progress(chunks, name):
     with closing(chunks):  # an aborted snapshot closes its connection
-        yield next(chunks)
+        yield next(chunks)  # first, because a generator that has not started does not clean up
         yield PROGRESS + json.dumps(name).encode()
         yield from chunks
 
