@@ -1,6 +1,9 @@
 """Journals whose process kills itself in a method, if the file ``trap`` in its current directory names that.
 
 A kill at a random moment would seldom hit these methods.
+
+If the file ``data/.ballast`` exists, the next checkpoint meets a full disk. If the disk were filled from outside, the
+node might notice that first, and refuse entries. Its database would then never fail.
 """
 
 from __future__ import annotations
@@ -15,6 +18,23 @@ from tests.kits.applications.lmdb_journal import LmdbJournal
 
 TRAP = "trap"
 PLACES = ("after open", "before a commit", "after a commit", "after drop_checkpoint", "in restore", "after close")
+BALLAST = "data/.ballast"
+_UNUSED_ROW = 1 << 62
+_MORE_THAN_IS_FREE = 32 << 20
+"""The size of a row that fits neither into the database's free pages, nor into what the node may free meanwhile."""
+
+
+def _fill(path: Path) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
+    try:
+        for size in (16 << 20, 1 << 20, 4096):
+            try:
+                while True:
+                    os.posix_fallocate(descriptor, os.fstat(descriptor).st_size, size)
+            except OSError:
+                pass
+    finally:
+        os.close(descriptor)
 
 
 def _dying(machine: type) -> type:
@@ -36,6 +56,9 @@ def _dying(machine: type) -> type:
 
         def checkpoint(self, record):
             self.reach("before a commit")
+            if Path(BALLAST).exists():
+                _fill(Path(BALLAST))
+                self.put(_UNUSED_ROW, bytes(_MORE_THAN_IS_FREE))
             super().checkpoint(record)
             self.reach("after a commit")
 

@@ -30,8 +30,6 @@ class JournalModel:
         self.repetitions = 0
         self.is_over = False
         """Set to make the writers end, each after its last call has an outcome."""
-        self.pad = ""
-        """What makes the commands larger."""
 
     async def write(self, writers: int = 4) -> None:
         """Write until :attr:`is_over`."""
@@ -46,7 +44,7 @@ class JournalModel:
         while not self.is_over:
             client.sequence += 1
             key = f"{name}/{client.sequence}"
-            fields = {"key": key, "pad": self.pad, "alarm_ms": harness.random.choice([0, 0, 0, 700])}
+            fields = {"key": key, "alarm_ms": harness.random.choice([0, 0, 0, 700])}
             request = _call("Write", fields).with_headers(client.headers())
             self.numbers[key] = (await client.request_with_retries(request)).value["result"]
 

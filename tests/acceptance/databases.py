@@ -11,7 +11,6 @@ the permission to mount file systems.
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import signal
 import sys
@@ -25,7 +24,7 @@ from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
 
 from . import _dying_journals
-from ._dying_journals import PLACES, TRAP
+from ._dying_journals import BALLAST, PLACES, TRAP
 from ._harness import SHORT_TIMEOUTS, WAIT_TIMEOUT, Harness, run_concurrently, run_scenario
 from ._journal_model import JournalModel, WrongJournal
 from ._loop_disks import LoopDisks
@@ -189,21 +188,16 @@ class Databases:
         harness.restart([node_id])
 
     async def _fill_disk(self) -> None:
-        """Take all free space of a member, until its database fails. It has to start again once there is space."""
+        """Let the leader's database meet a full disk. The node has to start again once there is space."""
         harness = self._harness
         await harness.cluster.wait_ready(timeout=WAIT_TIMEOUT)
         node_id = await harness.leader()
         node = harness.cluster.nodes[node_id]
-        ballast = self._data(node_id) / ".ballast"
-        self._model.pad = "x" * 20_000
+        ballast = Path(node.directory, BALLAST)
         harness.expect_exit(node_id)
+        ballast.touch()
 
-        def has_failed() -> bool:
-            _fill(ballast)  # also what the node has freed meanwhile
-            return not node.running
-
-        await harness.until(has_failed, f"node {node_id} to fail on its full disk")
-        self._model.pad = ""
+        await harness.until(lambda: not node.running, f"node {node_id} to fail on its full disk")
         code = await harness.wait_for_exit(node_id)
         harness.report(f"on a full disk, node {node_id} exits with {code}: {node.last_log_line()}")
         if code != ExitCode.DISK_FAILED:
@@ -226,19 +220,6 @@ class Databases:
         for event in ("resumes from its checkpoint", "installed the leader's snapshot"):
             if not events[event]:
                 raise ClusterFailed(f"no node has logged: {event}")
-
-
-def _fill(path: Path) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
-    try:
-        for size in (16 << 20, 1 << 20, 4096):
-            try:
-                while True:
-                    os.posix_fallocate(descriptor, os.fstat(descriptor).st_size, size)
-            except OSError:
-                pass
-    finally:
-        os.close(descriptor)
 
 
 async def find_planted_fault(harness: Harness, kills: int) -> None:
