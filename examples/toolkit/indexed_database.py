@@ -88,7 +88,8 @@ class IndexedAccounts(Accounts):
 
 def with_progress(chunks, name):
     with closing(chunks):  # an aborted snapshot closes its connection
-        yield next(chunks)  # first, because a generator that has not started does not clean up
+        # Start chunks first: closing a generator that has not started does not run its cleanup.
+        yield next(chunks)
         yield PROGRESS + json.dumps(name).encode()
         yield from chunks
 

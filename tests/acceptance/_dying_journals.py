@@ -8,6 +8,7 @@ node might notice that first, and refuse entries. Its database would then never 
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 from pathlib import Path
@@ -31,8 +32,9 @@ def _fill(path: Path) -> None:
             try:
                 while True:
                     os.posix_fallocate(descriptor, os.fstat(descriptor).st_size, size)
-            except OSError:
-                pass
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
     finally:
         os.close(descriptor)
 

@@ -38,7 +38,6 @@ class JournalModel:
     async def _write(self, name: int) -> None:
         harness = self._harness
         client = Client(harness, timeout=4)
-        client.retryable |= {507}  # a leader with a full disk refuses writes until it has handed over
         await client.open()
         sent: list[tuple[str, Request]] = []
         while not self.is_over:
