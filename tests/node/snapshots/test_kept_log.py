@@ -9,6 +9,7 @@ from twisted.trial.unittest import SynchronousTestCase
 import zlayer_consensus as zc
 from tests.kits.simulated_nodes.node_cluster import DiskCluster, NodeCluster
 from zlayer_consensus.node._execution._processor import CommandProcessor
+from zlayer_consensus.testing._node_internals import NodeInternals
 
 DEFAULT = zc.ConsensusConfig().max_in_snapshot_log_to_keep
 SEGMENT = 16 << 10
@@ -46,6 +47,47 @@ class OlderSnapshotTests(SynchronousTestCase):
         self.assertEqual(len([name for name in self.cluster.disks[1].list("/data/snap") if name[0].isdigit()]), 3)
         self.write_and_save(AT_ONCE)
         self.assertEqual(self.purged, second)
+
+    def saved(self) -> list[int]:
+        return sorted(int(name.partition("-")[0]) for name in self.cluster.disks[1].list("/data/snap") if "-" in name)
+
+    def restart(self) -> None:
+        self.cluster.power_failure(1)
+        self.node = self.cluster.make(1)
+        self.cluster.leader()
+
+    def test_former_snapshot_is_of_the_present_version_and_the_rise_can_still_be_undone(self) -> None:
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
+        *_, before = [self.write_and_save(AT_ONCE) for _ in range(3)]
+        self.cluster.version = 2
+        self.restart()
+        self.cluster.until(lambda: self.saved()[-1] > before)
+        former, rise = self.saved()
+        self.assertEqual(former, before)
+
+        for _ in range(2):
+            self.restart()
+            newest = self.write_and_save(AT_ONCE)
+            self.assertEqual((self.saved(), self.purged), ([rise, newest], 0))
+
+    def test_quiet_cluster_keeps_between_one_and_two_weeks_of_log(self) -> None:
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
+        days = []
+        for _ in range(16):
+            NodeInternals(self.node).age(24 * 3600)
+            days.append(self.write_and_save(AT_ONCE))
+        self.assertIn(self.purged, days[-15:-7])
+        self.assertEqual(self.saved()[0], self.purged)
+
+    def test_damaged_older_snapshot_does_not_prevent_a_start_and_is_not_spared(self) -> None:
+        self.start(DiskCluster(self))
+        first, second = (self.write_and_save(AT_ONCE) for _ in range(2))
+        [name] = [name for name in self.cluster.disks[1].list("/data/snap") if name.startswith(f"{first}-")]
+        self.cluster.disks[1].remove(f"/data/snap/{name}/manifest")
+        self.cluster.disks[1].sync_dir(f"/data/snap/{name}")
+        self.restart()
+        third = self.write_and_save(AT_ONCE)
+        self.assertEqual(self.saved(), [second, third])
 
     def test_snapshot_that_a_start_finds_is_not_kept_forever_without_replays(self) -> None:
         self.patch(CommandProcessor, "replays_commands", False)
