@@ -9,11 +9,11 @@ import sqlite3
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from tests.kits.applications.journals import Write
+from tests.kits.applications.journals import Rows, Write
 from tests.kits.applications.kept_journals import ForgetsToDrop, KeptJournal, RollsBackRefusals
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import parts
-from zlayer_consensus.errors import ApplyFailed, StorageFailed
+from zlayer_consensus.errors import ApplyFailed, NodeStopped, StorageFailed
 from zlayer_consensus.node._snapshots import _checkpoints, _policy
 from zlayer_consensus.node._snapshots._checkpoint_record import IN_DOUBT
 
@@ -317,6 +317,20 @@ class FailureTests(KeptTestCase):
         self.machine().db.rollback()
         self.assertIsInstance(self.cluster.outcome(self.node.propose(Write("c"))), Failure)
         self.assert_stops_and_heals("has rolled back", "a b c")
+
+    def test_rollback_in_a_reader_stops_the_node_before_its_next_read(self) -> None:
+        for read in (
+            lambda: self.node.query(Rows()),
+            lambda: self.node.query(Rows(), stale=True),
+            lambda: self.node.read_state(KeptJournal.keys),
+            lambda: self.node.read_state(KeptJournal.keys, stale=True),
+        ):
+            self.start()
+            self.write_and_wait("a")
+            self.write("b")
+            self.machine().db.rollback()
+            self.cluster.error(read(), NodeStopped)
+            self.assert_stops_and_heals("has rolled back", "a b")
 
     def test_rollback_stops_the_node_also_while_its_release_awaits_the_rise(self) -> None:
         self.start()
