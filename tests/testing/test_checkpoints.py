@@ -101,6 +101,7 @@ class TrapTests(SynchronousTestCase):
     def test_contract_finds_a_rollback_and_a_record_that_is_not_dropped(self) -> None:
         name = "test_dropped_record_does_not_come_back"
         self.assertIn("has rolled back; use a savepoint", self.problems(kept.RollsBackRefusals, name))
+        self.assertIn("has rolled back; use a savepoint", self.problems(kept.CommitsAndRollsBack, name))
         self.assertIn("must delete the record", self.problems(kept.ForgetsToDrop, name))
         self.assertTrue(self.problems(kept.RollsBackRefusals, "test_checkpoints_do_not_change_the_results"))
 

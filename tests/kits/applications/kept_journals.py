@@ -125,6 +125,10 @@ class RollsBackRefusals(KeptJournal):
             raise
 
 
+class CommitsAndRollsBack(CommitsInApply, RollsBackRefusals):
+    pass
+
+
 class HidesItsCommits(CommitsInApply):
     """Only pretends to drop its record, so the node cannot see that it applies commands twice after a crash."""
 

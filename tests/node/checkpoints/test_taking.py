@@ -10,10 +10,10 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from tests.kits.applications.journals import Rows, Write
-from tests.kits.applications.kept_journals import ForgetsToDrop, KeptJournal, RollsBackRefusals
+from tests.kits.applications.kept_journals import CommitsAndRollsBack, ForgetsToDrop, KeptJournal, RollsBackRefusals
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import parts
-from zlayer_consensus.errors import ApplyFailed, NodeStopped, StorageFailed
+from zlayer_consensus.errors import ApplyFailed, DomainError, NodeStopped, StorageFailed
 from zlayer_consensus.node._snapshots import _checkpoints, _policy
 from zlayer_consensus.node._snapshots._checkpoint_record import IN_DOUBT
 
@@ -331,6 +331,58 @@ class FailureTests(KeptTestCase):
             self.machine().db.rollback()
             self.cluster.error(read(), NodeStopped)
             self.assert_stops_and_heals("has rolled back", "a b")
+
+    def test_rollback_after_a_commit_by_the_machine_itself_loses_nothing_in_silence(self) -> None:
+        self.start()
+        self.write_and_wait("a")
+        self.write("b")
+        self.machine().db.commit()
+        self.write("c")
+        self.machine().db.rollback()
+        self.assertEqual(self.keys(), "a b c")
+
+        self.write("d")
+        self.machine().db.rollback()
+        self.cluster.error(self.node.query(Rows()), NodeStopped)
+        self.assert_stops_and_heals("has rolled back", "a b c d")
+
+    def test_rollback_is_noticed_if_an_entry_of_the_same_batch_has_committed(self) -> None:
+        class CommitsOne(RollsBackRefusals):
+            def apply(self, command, context):
+                result = super().apply(command, context)
+                if command.key == "b":
+                    self.db.commit()
+                return result
+
+        self.start(CommitsOne)
+        self.write_and_wait("a")
+        for call in [self.node.propose(Write(key)) for key in ("b", "c", "refused")]:
+            self.cluster.outcome(call)
+        self.assert_stops_and_heals("has rolled back", "a b c")
+
+    def test_rollback_that_loses_nothing_does_not_stop_the_node(self) -> None:
+        class HasReaders(CommitsAndRollsBack):
+            def open(self, directory):
+                super().open(directory)
+                self.closed, self.reader = sqlite3.connect(self.path), sqlite3.connect(self.path)
+                self.closed.close()
+                self.reader.execute("BEGIN")
+
+        self.start(HasReaders)
+        self.addCleanup(self.machine().reader.close)
+        self.write_and_wait("a")
+        self.write("b")
+        self.machine().reader.rollback()
+        self.cluster.error(self.node.propose(Write("refused")), DomainError)
+        self.write_and_wait("c")
+        self.assertEqual(self.keys(), "a b c")
+
+    def test_node_leaves_nothing_in_the_connection(self) -> None:
+        self.start()
+        self.write("a")
+        self.machine().db.commit()
+        self.write("b", "c")
+        self.assertEqual([row[1] for row in self.machine().db.execute("PRAGMA database_list")], ["main"])
 
     def test_rollback_stops_the_node_also_while_its_release_awaits_the_rise(self) -> None:
         self.start()
