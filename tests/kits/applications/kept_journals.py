@@ -125,6 +125,25 @@ class RollsBackRefusals(KeptJournal):
             raise
 
 
+@implementer(IStateVersions)
+class DefersAKey(KeptJournal):
+    """The row ``orphan``, and the rise to version 2, break a foreign key that only the commit checks."""
+
+    def open(self, directory):
+        super().open(directory)
+        self.db.execute("PRAGMA foreign_keys = ON")
+        self.db.execute("CREATE TABLE IF NOT EXISTS child (parent REFERENCES checkpoint DEFERRABLE INITIALLY DEFERRED)")
+
+    def add(self, key, context, pad=b""):
+        if key == "orphan":
+            self.db.execute("INSERT INTO child VALUES (7)")
+        return super().add(key, context, pad)
+
+    def on_version(self, context):
+        if context.version > 1:
+            self.add("orphan", context)
+
+
 class CommitsAndRollsBack(CommitsInApply, RollsBackRefusals):
     pass
 
@@ -146,3 +165,5 @@ class HidesItsCommits(CommitsInApply):
 
 
 application = release(KeptJournal)
+defers = release(DefersAKey)
+defers_in_the_rise = release(DefersAKey, 2)

@@ -10,10 +10,16 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
 from tests.kits.applications.journals import Rows, Write
-from tests.kits.applications.kept_journals import CommitsAndRollsBack, ForgetsToDrop, KeptJournal, RollsBackRefusals
+from tests.kits.applications.kept_journals import (
+    CommitsAndRollsBack,
+    DefersAKey,
+    ForgetsToDrop,
+    KeptJournal,
+    RollsBackRefusals,
+)
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import parts
-from zlayer_consensus.errors import ApplyFailed, DomainError, NodeStopped, StorageFailed
+from zlayer_consensus.errors import ApplyFailed, DomainError, NodeStopped, StorageFailed, StorageFull
 from zlayer_consensus.node._snapshots import _checkpoints, _policy
 from zlayer_consensus.node._snapshots._checkpoint_record import IN_DOUBT
 
@@ -266,9 +272,36 @@ class FailureTests(KeptTestCase):
 
     def test_exception_of_a_method_for_checkpoints_stops_the_node_and_deletes_the_files(self) -> None:
         for name in ("checkpoint", "drop_checkpoint", "last_checkpoint"):
-            for error in (sqlite3.OperationalError("disk is full"), SystemExit("disk is full")):
-                self.fail_in(name, error)
-                self.assert_stops_and_heals(f"^{name} of the working directory failed: .*disk is full", "a b")
+            self.fail_in(name, StorageFailed("write", "db", "no"))
+            self.assert_stops_and_heals(f"^{name} of the working directory failed: .*no", "a b")
+            self.fail_in(name, SystemExit("no"))
+            self.assert_stops_and_heals(f"application.*{name}.*no", "a b", ApplyFailed)
+
+    def test_error_of_the_disk_need_not_be_translated(self) -> None:
+        of_sqlite = sqlite3.OperationalError("no")
+        of_sqlite.sqlite_errorcode = sqlite3.SQLITE_IOERR_FSYNC
+        for error in (of_sqlite, OSError(errno.ENOSPC, "no")):  # a sync that has failed may have lost pages
+            self.fail_in("checkpoint", error)
+            self.assert_stops_and_heals("no", "a b")
+
+    def test_constraint_that_fails_at_the_commit_is_blamed_on_the_application(self) -> None:
+        self.start(DefersAKey)
+        self.write_and_wait("a")
+        self.write("orphan", "b")
+        last = self.node.metrics().last_applied
+        self.assert_stops_and_heals(f"commits entries {last - 1} to {last}.*FOREIGN KEY", "a orphan b", ApplyFailed)
+
+    def test_commit_on_a_full_disk_keeps_the_last_checkpoint_only_if_the_machine_says_so(self) -> None:
+        self.fail_in("checkpoint", StorageFull("commit", "db", "no space"))
+        self.assertIsInstance(self.cause(), StorageFull)
+        self.restart()
+        self.assert_resumed("a b")
+
+        self.write_and_wait("c")
+        self.machine().db.execute("PRAGMA max_page_count = 1")
+        self.patch(self.machine(), "checkpoint", lambda _: KeptJournal.checkpoint(self.machine(), bytes(100_000)))
+        self.write("d")
+        self.assert_stops_and_heals("disk is full", "a b c d")  # that may be half a commit of attached files
 
     def test_failure_inside_an_entry_deletes_the_files(self) -> None:
         for error, kind in (
@@ -287,14 +320,14 @@ class FailureTests(KeptTestCase):
         self.assert_resumed("a")
 
     def test_damage_that_only_a_write_meets_stops_one_start(self) -> None:
-        for table, kind in (("checkpoint", StorageFailed), ("journal", ApplyFailed)):
+        for table in ("checkpoint", "journal"):
             self.start()
             self.write_and_wait("a")
             self.kill()
             self.sql(f"CREATE TRIGGER damage BEFORE INSERT ON {table} BEGIN SELECT RAISE(ABORT, 'malformed'); END")
             self.restart()
             self.cluster.outcome(self.node.propose(Write("b")))
-            self.assert_stops_and_heals("malformed", "a b", kind)
+            self.assert_stops_and_heals("malformed", "a b", ApplyFailed)
 
     def test_rollback_in_apply_stops_the_node(self) -> None:
         self.start(RollsBackRefusals)

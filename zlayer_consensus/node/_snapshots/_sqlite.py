@@ -9,6 +9,16 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+_OUTSIDE_CAUSES = frozenset({5, 8, 10, 11, 13, 14, 15, 26})
+"""``BUSY``, ``READONLY``, ``IOERR``, ``CORRUPT``, ``FULL``, ``CANTOPEN``, ``PROTOCOL`` and ``NOTADB``. The
+example's methods for checkpoints did not raise ``StorageFailed`` for them."""
+
+
+def has_outside_cause(error: BaseException) -> bool:
+    """Return whether SQLite blames an error, or its cause, on its files and not on a statement."""
+    code: int = getattr(error, "sqlite_errorcode", 0) or getattr(error.__cause__, "sqlite_errorcode", 0)
+    return code & 0xFF in _OUTSIDE_CAUSES
+
 
 class OwnCommits:
     """Sees that a machine has ended the node's transaction, and has begun another.
