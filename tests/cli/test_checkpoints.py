@@ -37,8 +37,19 @@ class CheckpointTests(CheckTestCase):
         self.run_program("check", NAME, backup)
         self.run_program("log", "replay", self.data, "--application", NAME)
         self.assertEqual(self.check_node(NAME)[0], 0)
-        self.assertEqual(commits, [(2, b""), (4, b"")] * 3)
+        self.assertEqual(commits, [(2, b""), (4, b""), (5, b"")] * 3)
         self.assertEqual(fingerprint(self.data / "work"), before)
+
+    def test_checks_and_replay_fail_for_what_a_node_could_not_commit(self) -> None:
+        rise = f"{kept_journals.__name__}:defers_in_the_rise"
+        self.assertIn("FOREIGN KEY", self.run_program("check", rise, self.backup(), exit_code=9).output)
+
+        self.cluster.result(self.cluster.make(1).propose(Write("orphan")))
+        self.cluster.run(0.5)
+        name = f"{kept_journals.__name__}:defers"
+        replay = self.run_program("log", "replay", self.data, "--application", name, exit_code=9)
+        self.assertIn("FOREIGN KEY", replay.output)
+        self.assertIn("FOREIGN KEY", self.check_node(name)[1])
 
     def test_function_of_replay_can_take_a_snapshot(self) -> None:
         self.cluster.stop(1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sqlite3
 import tempfile
 import unittest
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from tests.kits.applications.journal_scenarios import scenario
 from tests.kits.applications.journals import FORMAT, RebuiltJournal, Write, release
 from tests.kits.applications.lmdb_journal import LmdbJournal
 from tests.kits.simulated_nodes.node_cluster import log_lines
+from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import ICheckpoints, verify_machine
 from zlayer_consensus.testing import Cluster, StateMachineContract
 from zlayer_consensus.testing.simulation._run import run_seed
@@ -84,6 +86,15 @@ class TrapTests(SynchronousTestCase):
         self.assert_crash_fails(kept.CommitsInApply, "after apply of .*commit only in checkpoint")
         self.assert_crash_fails(kept.HidesItsCommits, "after apply of .*commit only in checkpoint")
 
+    def test_contract_finds_a_restore_that_cannot_be_committed(self) -> None:
+        class Orphaning(kept.DefersAKey):
+            async def restore(self, chunks):
+                await super().restore(chunks)
+                self.db.execute("INSERT INTO child VALUES (7)")
+
+        self.patch(JournalContract, "state_of", lambda _, journal: journal.rows())
+        self.assertIn("FOREIGN KEY", self.problems(Orphaning, "test_restore_replaces_the_whole_state"))
+
     def test_contract_finds_a_commit_in_close(self) -> None:
         self.assert_crash_fails(kept.CommitsInClose, "after close, .*commit only in checkpoint")
 
@@ -150,6 +161,14 @@ class ClusterTests(SynchronousTestCase):
     def test_node_that_has_committed_by_itself_rebuilds(self) -> None:
         for machine in (kept.CommitsRightly, kept.CommitsInApply, kept.CommitsInClose):
             self.assertEqual((self.crash(machine), self.has_resumed()), (["a", "b"], False))
+
+    def test_end_of_a_test_commits_and_so_finds_what_the_next_checkpoint_would(self) -> None:
+        with self.assertRaisesRegex(sqlite3.IntegrityError, "FOREIGN KEY"), Cluster(kept.defers, 1) as cluster:
+            cluster.propose(Write("orphan"))
+        self.flushLoggedErrors()
+        with self.assertRaisesRegex(StorageFailed, "rolled back"), Cluster(kept.application, 1) as cluster:
+            cluster.propose(Write("a"))
+            cluster.read_state(lambda journal: journal.db.rollback())
 
     def test_lost_disk_takes_the_files_with_it(self) -> None:
         self.assertEqual((self.crash(kept.KeptJournal, lose_disk=True), self.has_resumed()), ([], False))
