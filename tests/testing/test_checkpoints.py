@@ -6,10 +6,12 @@ import re
 import sqlite3
 import tempfile
 import unittest
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
+from twisted.internet.defer import succeed
+from twisted.internet.task import deferLater
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
@@ -81,6 +83,20 @@ class TrapTests(SynchronousTestCase):
         self.assertEqual(len(names), 4)
         for machine in (kept.CommitsRightly, kept.UsesSavepoints, kept.BeginsWithWith):
             self.assertEqual(self.problems(machine, *names), "", machine)
+
+    def test_contract_waits_for_the_deferreds_of_a_snapshot(self) -> None:
+        from twisted.internet import reactor
+
+        def waiting_for(wait: Callable[[], object]) -> type:
+            def snapshot(journal: LmdbJournal, version: int) -> Iterator[object]:
+                return iter([wait(), *LmdbJournal.snapshot(journal, version)])
+
+            return type("Waits", (LmdbJournal,), {"snapshot": snapshot})
+
+        names = "test_chunks_are_small", "test_restored_machine_behaves_like_the_original"
+        self.assertEqual(self.problems(waiting_for(lambda: succeed(None)), *names), "")
+        self.assertEqual(self.problems(waiting_for(lambda: deferLater(reactor, 0)), *names), "")
+        self.assertIn("must fire with None", self.problems(waiting_for(lambda: succeed(b"chunk")), names[0]))
 
     def test_contract_finds_a_commit_in_apply(self) -> None:
         self.assert_crash_fails(kept.CommitsInApply, "after apply of .*commit only in checkpoint")
