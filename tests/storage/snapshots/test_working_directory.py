@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import shutil
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +15,7 @@ from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import alsoProvides, implementer
 
+from tests import ROOT
 from zlayer_consensus import Application
 from zlayer_consensus.errors import StorageError, StorageFailed
 from zlayer_consensus.storage import (
@@ -23,6 +27,7 @@ from zlayer_consensus.storage import (
     IWorkingDirectory,
     MemStateMachine,
 )
+from zlayer_consensus.storage._snapshots._working_directory import WorkingDirectory
 from zlayer_consensus.testing import Cluster
 from zlayer_consensus.testing.simulation import simulate
 
@@ -125,13 +130,37 @@ class WorkingDirectoryTests(SynchronousTestCase):
         self.successResultOf(store.close())
         self.assertEqual(self.machine.calls, [])
 
-    def test_symlinked_working_directory_is_refused_and_its_target_is_kept(self) -> None:
-        target = self.data.absolute() / "elsewhere"
-        (target / "precious").mkdir(parents=True)
-        self.work.symlink_to(target)
-        failure = self.failureResultOf(self.store().open(), StorageFailed)
-        self.assertIn(str(self.work), failure.getErrorMessage())
-        self.assertEqual(os.listdir(target), ["precious"])
+    def test_target_of_a_link_keeps_its_files_and_gets_a_directory_for_each_node(self) -> None:
+        target = Path(self.mktemp()).resolve()
+        (target / "files" / "precious").mkdir(parents=True)
+        stores = []
+        for _ in range(2):
+            self.setUp()
+            self.data.mkdir()
+            self.work.symlink_to(target)
+            stores.append(self.store())
+            self.successResultOf(stores[-1].open())
+            self.assertEqual((self.machine.file.parents[1], self.machine.found), (target, []))
+        self.assertEqual(len(os.listdir(target)), 3)
+
+        for store in stores:
+            self.successResultOf(store.close())
+        self.assertEqual((list(target.glob("*/*")), self.work.is_symlink()), ([target / "files" / "precious"], True))
+
+    def test_link_to_a_missing_volume_is_refused(self) -> None:
+        self.data.mkdir()
+        self.work.symlink_to(self.data.absolute() / "missing")
+        self.assertIn("missing", self.failureResultOf(self.store().open(), StorageFailed).getErrorMessage())
+
+    @pytest.mark.slow
+    def test_bind_mount_of_the_same_file_system_gets_a_directory(self) -> None:
+        if not shutil.which("unshare") or subprocess.run(["unshare", "-rm", "true"], check=False).returncode:
+            self.skipTest("this needs a mount namespace")
+        self.work.mkdir(parents=True)
+        program = f"import sys, {WorkingDirectory.__module__} as m; print(m.WorkingDirectory(sys.argv[1]).create())"
+        script = 'mount --bind "$2" "$2" && exec "$0" -c "$1" "$2"'
+        command = ["unshare", "-rm", "sh", "-c", script, sys.executable, program, str(self.work)]
+        self.assertEqual(subprocess.check_output(command, text=True, cwd=ROOT), f"{self.work}/files\n")
 
     def test_working_directory_is_untouched_if_state_machine_needs_none(self) -> None:
         (self.work / "precious").mkdir(parents=True)
