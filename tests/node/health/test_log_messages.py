@@ -15,6 +15,7 @@ from tests.kits.simulated_nodes.node_cluster import NodeCluster, NodeTestCase, l
 from zlayer_consensus.errors import OutcomeUnknown, Overloaded
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.raft import AppendRequest
+from zlayer_consensus.storage._snapshots._streams import Receiver
 
 
 class LogTestCase(NodeTestCase):
@@ -349,6 +350,28 @@ class WaitingForClusterTests(SynchronousTestCase):
         cluster.run(5.0)
         waits = "info node 5 is not a member: it waits to be added to the cluster"
         self.assertIn(f"{waits}. What to do: zconsensus member add 5 node5:7000", self.lines)
+
+    def test_joining_node_does_not_ask_to_be_added_while_it_receives_its_snapshot(self) -> None:
+        cluster = NodeCluster(self, max_in_snapshot_log_to_keep=0)
+        leader = cluster.bootstrap(1)
+        cluster.result(leader.propose(("add", "key", 1)))
+        cluster.result(leader.snapshot())
+        node = cluster.make(5)
+        _ = node.join([cluster.address(1)]).addErrback(lambda _: None)
+        cluster.run(1.0)
+
+        self.patch(Receiver, "write", lambda *_: Deferred())
+        _ = leader.add_learner(5, cluster.address(5)).addErrback(lambda _: None)
+        cluster.run(2.0)
+        self.lines.clear()
+        cluster.run(70.0, step=0.05)
+        self.assertEqual([line for line in self.lines if "member add" in line], [])
+        self.assertNotIn("member add", str(node.metrics()))
+        self.assertIn("is catching up", node.metrics().not_ready)
+
+        cluster.result(leader.remove_member(5))
+        cluster.run(70.0, step=0.05)
+        self.assertIn("waits to be added to the cluster. What to do: zconsensus member add", self.lines[-1])
 
     def test_nodes_that_join_each_other_log_that_there_is_no_cluster(self) -> None:
         """Two blank nodes that try to join each other wait forever, so the log has to explain why."""
