@@ -1,27 +1,18 @@
-"""The examples of the page on replicating a database."""
+"""The example that version 0.13 had for a database with checkpoints."""
 
 from __future__ import annotations
 
-import re
-import shutil
 import sqlite3
 import tempfile
-import textwrap
 from contextlib import closing
 from typing import Any
 
-import pytest
 from twisted.trial.unittest import SynchronousTestCase
 
-from tests import DOCS
-from tests.kits.examples import PROGRAMS, example
+from tests.kits.applications import sqlite_accounts as kept
 from zlayer_consensus import DomainError
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.testing import Cluster, StateMachineContract
-
-kept = example("kept_database")
-digested = example("digested_database")
-indexed = example("indexed_database")
 
 
 class AccountsContract(StateMachineContract):
@@ -72,47 +63,11 @@ class KeptTests(AccountsContract, SynchronousTestCase):
         self.assertEqual(restored.last_checkpoint(), b"")
         self.assertEqual(self.state_of(restored), self.state_of(machine))
 
-
-@pytest.mark.slow
-class DigestedTests(AccountsContract, SynchronousTestCase):
-    kind = digested.DigestedAccounts
-
-
-@pytest.mark.slow
-class IndexedTests(AccountsContract, SynchronousTestCase):
-    kind = indexed.IndexedAccounts
-    version = 2
-
-    def setUp(self) -> None:
-        self.patch(indexed, "STEP", 1)
-
-    def commands(self) -> list[Any]:
-        first, second, *rest = super().commands()
-        return [first, second, indexed.FillIndex(), *rest, indexed.FillIndex()]
-
-    def test_index_is_filled_after_a_deploy_beside_writes_and_through_a_rebuild(self) -> None:
+    def test_node_resumes_it_after_a_crash(self) -> None:
         with Cluster(kept.application, 1) as cluster:
-            for name, cents in (("anna", 5), ("bert", 7), ("carl", 3)):
-                cluster.propose(kept.Book(name, cents))
-            cluster.restart(1, indexed.application)
+            cluster.propose(kept.Book("anna", 50))
             cluster.advance(2)
-            self.assertFalse(cluster.propose(indexed.FillIndex()))
-            self.assertRaises(DomainError, cluster.query, indexed.Richest())
-
             cluster.propose(kept.Book("anna", 5))
-            cluster.propose(kept.Book("carl", 5))
-            cluster.wait(cluster.node(1).snapshot())
             cluster.crash(1)
-            shutil.rmtree(cluster._nodes._checkpoints.directory(1))
             cluster.restart(1)
-            self.assertEqual([cluster.propose(indexed.FillIndex()) for _ in range(3)], [False, True, True])
-
-            index = cluster.read_state(lambda accounts: accounts.db.execute("SELECT * FROM by_cents").fetchall())
-            self.assertEqual(index, [(7, "bert"), (8, "carl"), (10, "anna")])
-            self.assertEqual(cluster.query(indexed.Richest()), "anna")
-
-    def test_methods_on_the_page_are_those_of_the_example(self) -> None:
-        page = (DOCS / "parts" / "own-machine.rst").read_text(encoding="utf-8")
-        [block] = re.findall(r"(?m)^   def execute\(.*\n(?:\n|   .*\n)+", page)
-        methods = textwrap.indent(textwrap.dedent(block), "    ").rstrip()
-        self.assertIn(methods, PROGRAMS["indexed_database.py"].read_text(encoding="utf-8"))
+            self.assertEqual(cluster.query(kept.Balance("anna")), 55)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import errno
+import re
 import tempfile
+import textwrap
 from typing import Any
 
 import lmdb
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests import DOCS
 from tests.kits.examples import example
 from zlayer_consensus import DomainError
 from zlayer_consensus.errors import StorageFailed, StorageFull
@@ -55,6 +58,19 @@ class AccountsTests(StateMachineContract, SynchronousTestCase):
         self.assertEqual(machine.scan("notes", "anna ", limit=9), [("anna 1", 0), ("anna 2", 0)])
         self.assertEqual(machine.scan("notes", "anna ", start="anna 2", limit=9), [("anna 2", 0)])
         self.assertEqual(machine.scan("notes", start="anna 2", limit=9), [("anna 2", 0), ("bert 1", 0)])
+
+    def test_method_on_the_page_fills_an_index_in_steps(self) -> None:
+        page = (DOCS / "parts" / "own-machine.rst").read_text(encoding="utf-8")
+        [block] = re.findall(r"(?m)^   def fill_index\(self.*\n(?:   .*\n)+", page)
+        names = {"MOST": accounts.MOST}
+        exec(textwrap.dedent(block), names)
+        machine = self.make_machine()
+        for name, cents in (("anna", 5), ("bert", 7), ("carl", 3)):
+            machine.put("accounts", name, cents)
+        self.assertFalse(names["fill_index"](machine, 2))
+        self.run_commands(machine, [Book("anna", 5), Book("carl", 5)])
+        self.assertEqual([names["fill_index"](machine, 2) for _ in range(2)], [True, True])
+        self.assertEqual(accounts.query(machine, accounts.Richest()), ["anna", "carl", "bert"])
 
     def test_only_a_failure_of_the_disk_is_reported_as_one(self) -> None:
         for code, kind in ((errno.ENOSPC, StorageFull), (errno.EIO, StorageFailed), (errno.EINVAL, lmdb.Error)):

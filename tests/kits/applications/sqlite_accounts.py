@@ -1,4 +1,4 @@
-"""A replicated database that survives a restart: accounts in a file of ``sqlite3``."""
+"""The example of version 0.13 on ``sqlite3``, unchanged. Programs have copied it, and have to keep working."""
 
 import json
 import os
