@@ -111,6 +111,15 @@ class TrapTests(SynchronousTestCase):
         self.patch(JournalContract, "state_of", lambda _, journal: journal.rows())
         self.assertIn("FOREIGN KEY", self.problems(Orphaning, "test_restore_replaces_the_whole_state"))
 
+    def test_contract_finds_a_trigger_that_restore_drops(self) -> None:
+        class HasTrigger(kept.KeptJournal):
+            def open(self, directory):
+                super().open(directory)
+                action = "WHEN new.number = 1 BEGIN REPLACE INTO journal VALUES (99, x'00'); END"
+                self.db.execute(f"CREATE TRIGGER IF NOT EXISTS copy AFTER INSERT ON journal {action}")
+
+        self.assertIn("and triggers", self.problems(HasTrigger, "test_restore_keeps_what_a_new_machine_has"))
+
     def test_contract_finds_a_commit_in_close(self) -> None:
         self.assert_crash_fails(kept.CommitsInClose, "after close, .*commit only in checkpoint")
 
