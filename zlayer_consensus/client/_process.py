@@ -25,6 +25,8 @@ from ._while_leased import Lease
 
 _LAUNCH: Final = "import sys; sys.path.append(sys.argv[1]); import _process_watchdog; _process_watchdog.main()"
 """Unlike the path of a script, this also works in a zip file."""
+_SHORTAGES: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+"""If a program cannot be started for one of these reasons, that is not its fault."""
 
 
 @for_caller
@@ -56,10 +58,10 @@ def run_process(
     :param grace: the seconds between SIGTERM and SIGKILL for a job that has to stop, up to a third of the lease's
         ``ttl``. If renewals fail, they begin that long before the lease is lost. With 0, there is no SIGTERM.
     :raises OSError: if the program cannot be started, as ``subprocess`` raises it.
-    :raises OutcomeUnknown: if the job was stopped without a cancellation, whatever its exit code was. From then on,
-        this process refuses commands with the lease, so the job runs again even if the work catches the error.
-    :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python. The lease is then
-        refused, too.
+    :raises OutcomeUnknown: if the job was stopped without a cancellation, whatever its exit code was. The lease is
+        then lost, so its other jobs are stopped, and the work starts again even if it catches the error.
+    :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python, or if the system is
+        short of tasks, memory or descriptors. The lease is then lost, too.
     :raises RuntimeError: outside the reactor's thread, or in a frozen executable. Also under the clock of a test;
         ``while_leased`` then ends with this error, even if the work catches it.
     """
@@ -79,11 +81,11 @@ def run_process(
     job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd))
     try:
         job.start(request, *outputs)
-    except OSError as error:
-        if error.errno == errno.EBADF:  # of stdout or stderr
+    except (OSError, RuntimeError) as error:  # the latter, if there is no room for a thread
+        if isinstance(error, OSError) and error.errno == errno.EBADF:  # of stdout or stderr
             raise
-        lease._is_interrupted = True  # or this worker would fail one job after the other
-        raise TemporaryError(f"the watchdog for {args[0]} cannot start: {error}") from error
+        # Without the loss, this worker would fail one job after the other.
+        raise lease._give_up(TemporaryError(f"the watchdog for {args[0]} cannot start: {error}")) from error
     return job
 
 
@@ -147,7 +149,12 @@ class _Job(Deferred[int]):
                 watchdog = subprocess.Popen(
                     command, stdin=theirs.fileno(), stdout=stdout, stderr=stderr, start_new_session=True
                 )
-            threading.Thread(target=self._wait, args=[watchdog], name="zconsensus-job", daemon=True).start()
+            try:
+                threading.Thread(target=self._wait, args=[watchdog], name="zconsensus-job", daemon=True).start()
+            except RuntimeError:
+                watchdog.kill()  # it has no job yet
+                watchdog.wait()
+                raise
         except BaseException:
             self._channel.close()  # a watchdog then exits without a job
             raise
@@ -171,6 +178,8 @@ class _Job(Deferred[int]):
         return b"%f\n" % (now + self._lease.remaining)
 
     def _send_deadline(self) -> None:
+        if self._lease._given_up:  # the last deadline still holds, and leaves time for a grace
+            return
         with suppress(OSError):  # the watchdog has exited, or is to stop by the deadline that it has
             self._channel.send(self._deadline(), socket.MSG_DONTWAIT)
 
@@ -208,18 +217,19 @@ class _Job(Deferred[int]):
     def _error(self, report: dict[str, int], watchdog_code: int) -> Exception:
         for word, path in (("no_program", self._program), ("no_directory", self._cwd)):
             if word in report:
-                return OSError(report[word], os.strerror(report[word]), path)
+                error = OSError(report[word], os.strerror(report[word]), path)
+                return self._lease._give_up(TemporaryError(str(error))) if error.errno in _SHORTAGES else error
 
-        self._lease._is_interrupted = True
         if watchdog_code > 0 and "started" not in report:
-            return TemporaryError(f"the watchdog for {self._program} cannot start; see the job's stderr")
+            text = f"the watchdog for {self._program} cannot start; see the job's stderr"
+            return self._lease._give_up(TemporaryError(text))
         if "stopped" not in report:
             cause = "its watchdog was killed, or has failed"
         elif report["stopped"]:
             cause = f"its watchdog has got {signal.Signals(report['stopped']).name}"
         else:
             cause = "its lease was ending"
-        return OutcomeUnknown(f"{self._program} was stopped because {cause}")
+        return self._lease._give_up(OutcomeUnknown(f"{self._program} was stopped because {cause}"))
 
 
 def _kill_group(group: int) -> None:
