@@ -135,7 +135,9 @@ def test_cancelled_caller_waits_for_the_work_which_keeps_its_lease_but_cannot_us
         holding.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await asyncio.Future()
-        holding.cancel()
+        for _ in range(2000):  # as a task group of anyio does
+            holding.cancel()
+            await asyncio.sleep(0)
         end = cluster.clock.seconds() + 3
         while cluster.clock.seconds() < end:
             with contextlib.suppress(zc.DomainError):

@@ -79,8 +79,9 @@ class Holder:
         try:
             await wait(self.timing, math.inf, *events)
         except asyncio.CancelledError as error:
+            if self._interruption is None:  # anyio repeats it in each turn, and Twisted would nest them all
+                self._background.send(self._cancel)
             self._interruption = error
-            self._background.send(self._cancel)
 
     async def _outcome_of(self, work: Callable[[Run], Awaitable[Any]], run: Run) -> tuple[Any, BaseException | None]:
         if self._interruption is not None or not run.lease.alive:  # the caller's loop may have been blocked
@@ -140,7 +141,8 @@ async def run_job(timing: Timing, lease: Lease, args: Any, timeout: float = math
         try:
             await wait(timing, math.inf, ended)
         except BaseException as error:  # such as Ctrl-C, of which the second does not wait
-            reactor.post(lambda: jobs[0].cancel())
+            if interruption is None:
+                reactor.post(lambda: jobs[0].cancel())
             if isinstance(error, GeneratorExit) or (interruption and not isinstance(error, asyncio.CancelledError)):
                 raise
             interruption = error
