@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import io
 import marshal
+import math
 import os
 import signal
 import socket
@@ -55,8 +56,9 @@ def run_process(
     :param env: all variables of the job's environment; by default, those of this process.
     :param stdout: an open file, a descriptor or ``subprocess.DEVNULL``; by default, the output of this process.
     :param stderr: the same, or ``subprocess.STDOUT``.
-    :param grace: the seconds between SIGTERM and SIGKILL for a job that has to stop, up to a third of the lease's
-        ``ttl``. If renewals fail, they begin that long before the lease is lost. With 0, there is no SIGTERM.
+    :param grace: the seconds between SIGTERM and SIGKILL. With 0, there is no SIGTERM. A job that is cancelled gets all
+        of them, as long as this process lives and keeps the lease. Any other stop takes at most a third of the lease's
+        ``ttl``, and if renewals fail, it begins that long before the lease is lost.
     :raises OSError: if the program cannot be started, as ``subprocess`` raises it.
     :raises OutcomeUnknown: if the job was stopped without a cancellation, whatever its exit code was. The lease is
         then lost, so its other jobs are stopped, and the work starts again even if it catches the error.
@@ -67,10 +69,10 @@ def run_process(
     """
     if not isinstance(lease, Lease):
         raise TypeError(f"this run_process needs the Lease of Twisted's while_leased, not {lease!r}")
-    if not 0 <= grace <= lease.ttl / 3:
-        raise ValueError(f"grace must be from 0 to a third of the lease's ttl of {lease.ttl:g} s, not {grace!r}")
+    if not grace >= 0:
+        raise ValueError(f"grace must be a number of seconds from 0 on, not {grace!r}")
     outputs = _descriptor("stdout", stdout), _descriptor("stderr", stderr)
-    request = _request(args, cwd, env, grace)
+    request = _request(args, cwd, env, min(grace, lease.ttl / 3))
 
     reactor = lease._reactor_for_job()
     if threading.get_ident() != lease._thread:
@@ -78,7 +80,7 @@ def run_process(
     if getattr(sys, "frozen", False):
         raise RuntimeError("run_process needs a Python interpreter, but sys.executable is this program")
 
-    job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd))
+    job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd), grace)
     try:
         job.start(request, *outputs)
     except (OSError, RuntimeError) as error:  # the latter, if there is no room for a thread
@@ -130,13 +132,16 @@ def _request(
 class _Job(Deferred[int]):
     """Fires when the watchdog has exited, and not earlier if it is cancelled."""
 
-    def __init__(self, lease: Lease, reactor: IReactorFromThreads, program: str, cwd: str | None) -> None:
+    def __init__(self, lease: Lease, reactor: IReactorFromThreads, program: str, cwd: str | None, grace: float) -> None:
         super().__init__()
         self._lease = lease
         self._reactor = reactor
         self._program = program
         self._cwd = cwd
+        self._grace = grace
         self._is_cancelled = False
+        self._kill_at = math.inf
+        """When the grace of a cancellation ends, by the watchdog's clock."""
 
     def start(self, request: bytes, stdout: int | None, stderr: int | None) -> None:
         """Start the watchdog, and a thread that waits for it. ``spawnProcess`` would need the main thread's SIGCHLD."""
@@ -166,16 +171,18 @@ class _Job(Deferred[int]):
         self._unsubscribe = self._lease._ended.subscribe(self._stop)
 
     def cancel(self) -> None:
-        """Stop the job."""
+        """Stop the job. The channel stays open, so that renewals can make room for the whole grace."""
         if self.called:
             super().cancel()
-        else:
+        elif not self._is_cancelled:
             self._is_cancelled = True
-            self._stop()
+            self._kill_at = _process_watchdog.now() + self._grace
+            self._send_deadline()
 
     def _deadline(self) -> bytes:
         now = _process_watchdog.now()  # first, so that a pause of this process cannot make the deadline later
-        return b"%f\n" % (now + self._lease.remaining)
+        deadline = min(now + self._lease.remaining, self._kill_at)
+        return b"%f\n" % (-deadline if self._is_cancelled else deadline)
 
     def _send_deadline(self) -> None:
         if self._lease._given_up:  # the last deadline still holds, and leaves time for a grace
