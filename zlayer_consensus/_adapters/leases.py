@@ -54,10 +54,10 @@ class Holder:
         self._running: Deferred[Any] | None = None
         self._interruption: BaseException | None = None
 
-    async def hold(self, work: Callable[[Run], Awaitable[Any]], ttl: float) -> Any:
+    async def hold(self, work: Callable[[Run], Awaitable[Any]], ttl: float, overrun: float) -> Any:
         """Await ``work`` for each lease; return or raise as ``while_leased`` does."""
         try:
-            self._background.send(partial(self._start, ttl))
+            self._background.send(partial(self._start, ttl, overrun))
             while not self._ended.is_set:
                 await self.wait(self._started, self._ended)
                 if (run := self._started.value) is not None:
@@ -93,8 +93,8 @@ class Holder:
 
     # These run in the background.
 
-    def _start(self, ttl: float) -> None:
-        self._running = maybeDeferred(while_leased, self._background.calls, self._work, ttl=ttl)
+    def _start(self, ttl: float, overrun: float) -> None:
+        self._running = maybeDeferred(while_leased, self._background.calls, self._work, ttl=ttl, overrun=overrun)
         _ = self._running.addBoth(self._ended.set)
 
     def _cancel(self) -> None:

@@ -15,7 +15,9 @@ from ._calls import Calls
 _T = TypeVar("_T")
 
 
-async def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], Awaitable[_T]], *, ttl: float = 10) -> _T:
+async def while_leased(
+    calls: Calls[Any, Any], work: Callable[[Lease], Awaitable[_T]], *, ttl: float = 10, overrun: float = 0
+) -> _T:
     """Run ``work(lease)`` as a task under a new lease, and again under another if that is lost; return its result.
 
     This is :func:`zlayer_consensus.while_leased` for asyncio. The library's thread renews the lease, so work that
@@ -25,6 +27,7 @@ async def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], Awaitable
     :param calls: a :class:`Node` that has started, or an :class:`ApplicationClient`.
     :param work: a coroutine function, which gets a :class:`zlayer_consensus.Lease`.
     :param ttl: the time to live in seconds, from 1 to a day.
+    :param overrun: see :func:`zlayer_consensus.while_leased`. With it, **the work may run at two holders at once.**
     :raises TypeError: if ``calls`` is anything else.
     """
     if not (issubclass(type(calls), Calls) and hasattr(calls, "_background")):
@@ -52,7 +55,7 @@ async def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], Awaitable
             await holder.wait(ended)
         return task.result()
 
-    return cast("_T", await holder.hold(run_task, ttl))
+    return cast("_T", await holder.hold(run_task, ttl, overrun))
 
 
 async def run_process(

@@ -55,7 +55,7 @@ class Lease:
             raise lease_ended(self.id, "it was lost, or given up")
 
 
-def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: float = 10) -> _T:
+def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: float = 10, overrun: float = 0) -> _T:
     """Call ``work(lease)`` under a new lease, and again under another if that is lost; return its result.
 
     This is :func:`zlayer_consensus.while_leased` for blocking programs. ``work`` runs in the caller's thread, while
@@ -65,6 +65,8 @@ def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: fl
     :param calls: a :class:`Node` that has started, or an :class:`ApplicationClient`.
     :param work: an ordinary function.
     :param ttl: the time to live in seconds, from 1 to a day.
+    :param overrun: see :func:`zlayer_consensus.while_leased`. With it, **the work may run at two holders at once,**
+        and :meth:`Lease.sleep` returns although no time is :attr:`~Lease.remaining`.
     :raises TypeError: if ``calls`` is anything else, or ``work`` is a coroutine function.
     """
     if not (issubclass(type(calls), Calls) and hasattr(calls, "_background")):
@@ -77,7 +79,7 @@ def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: fl
         check_has_run("the work", result)
         return result
 
-    return cast("_T", run_blocking(holder.hold(call, ttl)))
+    return cast("_T", run_blocking(holder.hold(call, ttl, overrun)))
 
 
 def run_process(

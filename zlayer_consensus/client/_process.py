@@ -45,7 +45,7 @@ def run_process(
 
     No process of the job runs after the lease can have run out, even if this process is killed or paused, or gets
     SIGTERM together with all its descendants. All of them have ended before the Deferred fires, also after a
-    cancellation. :ref:`leased-processes` lists what is out of reach.
+    cancellation. :ref:`leased-processes` lists what is out of reach. The lease's ``overrun`` puts that deadline off.
 
     The job ends with its first process, and what that leaves behind is stopped. The exit code is negative if a signal
     from elsewhere has ended that process. The job has no input and no terminal.
@@ -181,11 +181,11 @@ class _Job(Deferred[int]):
 
     def _deadline(self) -> bytes:
         now = _process_watchdog.now()  # first, so that a pause of this process cannot make the deadline later
-        deadline = min(now + self._lease.remaining, self._kill_at)
+        deadline = min(now + self._lease._seconds_left(self._lease._overrun), self._kill_at)
         return b"%f\n" % (-deadline if self._is_cancelled else deadline)
 
     def _send_deadline(self) -> None:
-        if self._lease._given_up:  # the last deadline still holds, and leaves time for a grace
+        if self._lease._leaves_grace and not self._lease.alive:
             return
         with suppress(OSError):  # the watchdog has exited, or is to stop by the deadline that it has
             self._channel.send(self._deadline(), socket.MSG_DONTWAIT)
