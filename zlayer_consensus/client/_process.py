@@ -18,11 +18,14 @@ from typing import IO, Any, Final
 
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorFromThreads
+from twisted.logger import Logger
 
 from .._util.deferreds import for_caller
 from ..errors import OutcomeUnknown, TemporaryError
 from . import _process_watchdog
 from ._while_leased import Lease
+
+_log = Logger()
 
 _LAUNCH: Final = "import sys; sys.path.append(sys.argv[1]); import _process_watchdog; _process_watchdog.main()"
 """Unlike the path of a script, this also works in a zip file."""
@@ -47,8 +50,9 @@ def run_process(
     SIGTERM together with all its descendants. All of them have ended before the Deferred fires, also after a
     cancellation. :ref:`leased-processes` lists what is out of reach. The lease's ``overrun`` puts that deadline off.
 
-    The job ends with its first process, and what that leaves behind is stopped. The exit code is negative if a signal
-    from elsewhere has ended that process. The job has no input and no terminal.
+    When the job's first process has exited, the others get five seconds to end, except for daemons. What is left is
+    stopped, with a warning. The exit code is that of the first process. It is negative if a signal from elsewhere has
+    ended that, and the others are then stopped at once. The job has no input and no terminal.
 
     :param lease: the lease that :func:`while_leased` has given to the work.
     :param args: the program and its arguments. No shell reads them.
@@ -217,6 +221,9 @@ class _Job(Deferred[int]):
         if self._is_cancelled:
             self.errback(CancelledError())
         elif "exited" in report:
+            if "left" in report:
+                text = "{program} has exited with {code}, and the processes that it has left behind were stopped"
+                _log.warn(text + "; what they wrote may be incomplete", program=self._program, code=report["exited"])
             self.callback(report["exited"])
         else:
             self.errback(self._error(report, watchdog_code))
