@@ -233,6 +233,9 @@ class IEvaluatingMachine(IStateMachine, IStateDigest, IOwnProcessor):
     def release(cluster_id: bytes) -> ReleaseStatus:
         """Return how the code of this member relates to the applied state. It must be quick."""
 
+    def can_migrate_beside(version: str) -> bool:
+        """Return whether a member with another version of the toolkit could apply the pending migrations."""
+
     def verdicts() -> Verdicts:
         """Return those in the applied state. It must be quick."""
 

@@ -20,6 +20,7 @@ _INEXACT: Final = frozenset(
         *("exp", "ln", "log", "log10", "log2", "pow", "power"),
         *("acos", "asin", "atan", "atan2", "cos", "sin", "tan"),
         *("acosh", "asinh", "atanh", "cosh", "sinh", "tanh"),
+        "bm25",
     ]
 )
 """The functions whose last bit depends on the processor and the C library. IEEE 754 defines that of ``sqrt``."""

@@ -93,9 +93,10 @@ class Planner:
         self._plans: dict[str, _Plan | None] = {}
         module: Any = _Module(self._columns, self._offers)
         self._shadow.create_module("shadow", module, use_bestindex_object=True)
+        unreported = db.search_tables()  # the preupdate hook does not see their rows
         for kind, name, sql in db.run("SELECT type, name, sql FROM sqlite_master WHERE name NOT GLOB 'sqlite_*'"):
             with suppress(apsw.Error):  # no statement that needs it will compile
-                if kind == "table":
+                if kind == "table" and name not in unreported:
                     self._add_table(db, name)
                 elif kind == "view":
                     self._shadow.execute(sql)
