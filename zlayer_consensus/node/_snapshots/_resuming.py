@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 
 from ...raft import RecoveredState, SnapshotPoint
-from ...storage import ILogStore, IStateMachineStore, MachineFiles, log_has
+from ...storage import ICheckpoints, ILogStore, IStateMachineStore, MachineFiles, log_has
 from .._base._checked import open_machine_empty
 from .._base._context import NodeContext, Part
 from .._execution._replies import describe
@@ -31,7 +31,7 @@ class _Checkpoint(NamedTuple):
 
 
 class Resuming(Part):
-    """Opens a machine that provides ``ICheckpoints``, once the node has accepted its log and its snapshots.
+    """Opens a machine that keeps its files, once the node has accepted its log and its snapshots.
 
     :param start: what was recovered from the stores.
     """
@@ -75,9 +75,10 @@ class Resuming(Part):
 
         await self._files.abandon()
 
-        # If the snapshot or the log is damaged, the files may be the last copy of the state.
-        await self._verify_snapshot()
-        await self._verify_log()
+        if ICheckpoints.providedBy(applied.machine):
+            # If the snapshot or the log is damaged, the files may be the last copy of the state.
+            await self._verify_snapshot()
+            await self._verify_log()
         self._lifecycle.start_phases.begin("emptying its working directory")
         await open_machine_empty(self._store)
         return False
@@ -87,7 +88,8 @@ class Resuming(Part):
             await self._lifecycle.waits.watch(Deferred.fromCoroutine(self._files.open_kept()), machine, "open")
             return bytes(machine.last_checkpoint())
         except Exception as error:  # whatever the database raises
-            self._log.failure("The working directory of node {node} cannot be used", node=self._me.node_id)
+            if ICheckpoints.providedBy(machine):  # one with IKeptAtStop raises after every crash
+                self._log.failure("The working directory of node {node} cannot be used", node=self._me.node_id)
             raise _Unusable(f"its machine cannot use its files: {describe(error)}") from error
 
     async def _decode(self, data: bytes) -> _Checkpoint:

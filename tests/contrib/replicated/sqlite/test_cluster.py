@@ -27,6 +27,7 @@ from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.errors import OutOfSpace, SnapshotFailed
 from zlayer_consensus.node import ConsensusNode
 from zlayer_consensus.testing import Cluster, MemoryNetwork
+from zlayer_consensus.testing._node_internals import NodeInternals
 from zlayer_consensus.testing.simulation import simulate
 
 TABLE = "CREATE TABLE jobs (name TEXT PRIMARY KEY, token, luck DEFAULT (random()), at DEFAULT CURRENT_TIMESTAMP)"
@@ -397,8 +398,8 @@ class ThreadTests(TestCase):
         resume.set()
         await reading
         await node.shutdown()
-        self.assertFalse(os.path.exists(f"{directory}/work"))
         node = await self.start(directory, application)
+        self.assertTrue(NodeInternals(node).has_resumed)
         self.assertEqual((await node.read_state(names, timeout=60), seen), (["a", "b"], [True, ["a"]]))
 
     @pytest.mark.slow
