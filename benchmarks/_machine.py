@@ -28,7 +28,7 @@ def describe(directory: str) -> dict[str, str]:
     """
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / (1 << 30)
     python = f"Python {platform.python_version()}"
-    if sys.base_prefix == "/usr":  # how it was compiled changes its speed (docs/ship/deploy.rst)
+    if sys.base_prefix == "/usr":  # how it was compiled changes its speed (docs/production/deploy.rst)
         python += f" of {platform.freedesktop_os_release()['PRETTY_NAME']}"
     versions = [f"zlayer-consensus {VERSION}", python]
     if not Etcd.missing():

@@ -253,7 +253,9 @@ class InitTests(CliTestCase):
             self.assertFalse((self.root / "cluster").exists())
 
     def test_systemd_unit_allows_writing_to_the_documented_backup_directory(self) -> None:
-        [directory] = re.findall(r'directory = "(.*)"', (DOCS / "ship" / "backup.rst").read_text(encoding="utf-8"))
+        [directory] = re.findall(
+            r'directory = "(.*)"', (DOCS / "production" / "backup.rst").read_text(encoding="utf-8")
+        )
         self.assertIn(f"ReadWritePaths=-{directory}", SYSTEMD_UNITS["zconsensus.service"].splitlines())
 
     @pytest.mark.slow

@@ -60,7 +60,7 @@ class AccountsTests(StateMachineContract, SynchronousTestCase):
         self.assertEqual(machine.scan("notes", start="anna 2", limit=9), [("anna 2", 0), ("bert 1", 0)])
 
     def test_method_on_the_page_fills_an_index_in_steps(self) -> None:
-        page = (DOCS / "parts" / "own-machine.rst").read_text(encoding="utf-8")
+        page = (DOCS / "tasks" / "own-machine.rst").read_text(encoding="utf-8")
         [block] = re.findall(r"(?m)^   def fill_index\(self.*\n(?:   .*\n)+", page)
         names = {"MOST": accounts.MOST}
         exec(textwrap.dedent(block), names)

@@ -139,7 +139,7 @@ class AlertRuleTests(SynchronousTestCase):
 
     @pytest.mark.slow
     def test_expression_for_leases_holds_only_while_they_keep_running_out(self) -> None:
-        [expression] = re.findall(r"``(max by .*?)``", (DOCS / "application" / "scheduler.rst").read_text())
+        [expression] = re.findall(r"``(max by .*?)``", (DOCS / "tasks" / "scheduler.rst").read_text())
         expired = {"series": series("zconsensus_leases_expired_total"), "values": "0x10 1x20 2+1x20"}
         held = f"count(count_over_time(({expression})[15m:1m]) >= 15)"
         checks = [

@@ -1,4 +1,4 @@
-"""Tests of the programs in docs/application/recipes.rst."""
+"""Tests of the programs in docs/tasks/recipes.rst."""
 
 from __future__ import annotations
 

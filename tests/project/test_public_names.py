@@ -77,7 +77,7 @@ def said_about(parameter: str, text: str) -> str:
 
 
 def test_page_for_the_authors_of_drivers_names_no_private_class_of_the_core() -> None:
-    text = (DOCS / "parts" / "core.rst").read_text(encoding="utf-8")
+    text = (DOCS / "tasks" / "core.rst").read_text(encoding="utf-8")
     classes = {name for name in re.findall(r"``([A-Z]\w+)", text) if hasattr(raft, name)}
     assert "RaftCore" in classes
     assert classes - {*public_names()[raft.__name__], *public_names()[zc.__name__]} == set()

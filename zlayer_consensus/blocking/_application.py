@@ -31,7 +31,7 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
     - **gevent and eventlet.** Plain calls work. Watches and nodes raise ``RuntimeError``, because a busy greenlet would
       stop them.
 
-    The example uses ``stock.py`` from :doc:`/ship/tutorial`.
+    The example uses ``stock.py`` from :doc:`/start/tutorial`.
 
     >>> with Cluster(stock.application) as cluster:
     ...     client = cluster.client()  # outside a test: ApplicationClient(stock.application, ["node1:8000"])

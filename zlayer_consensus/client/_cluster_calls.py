@@ -196,7 +196,7 @@ class ClusterCalls:
     ) -> int:
         """Save the state of the cluster, with every write that was acknowledged before.
 
-        :param on_chunk: called with each chunk of the file that :doc:`/ship/backup` describes. It cannot be a
+        :param on_chunk: called with each chunk of the file that :doc:`/production/backup` describes. It cannot be a
             coroutine function.
         :param stale: save the state of the member instead, which needs no leader.
         :param timeout: seconds without a chunk after which the backup fails; the member's snapshot has to be complete
