@@ -205,8 +205,8 @@ class Site:
 
 
 def manual(mark: str) -> str:
-    """Return the first commands in ``kubernetes.rst`` that contain a text."""
-    page = (SOURCE / "docs" / "operate" / "kubernetes.rst").read_text(encoding="utf-8")
+    """Return the first commands in ``containers.rst`` that contain a text."""
+    page = (SOURCE / "docs" / "operate" / "containers.rst").read_text(encoding="utf-8")
     return next(str(block) for block in re.findall(r"(?:^    .*\n)+", page, re.MULTILINE) if mark in block)
 
 

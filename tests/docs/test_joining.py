@@ -1,4 +1,4 @@
-"""The example of docs/operate/joining.rst on a simulated cluster; tests/processes/test_joining.py runs its program."""
+"""The example of docs/operate/members.rst on a simulated cluster; tests/processes/test_joining.py runs its program."""
 
 from __future__ import annotations
 

@@ -37,8 +37,7 @@ class DocumentedCommandTests(PagesTestCase):
         self.follow(
             "deploy",
             "containers",
-            "certificates",
-            "rights",
+            "security",
             before=f"{INIT}PAGE_BOOTSTRAPS=yes; cp {ROOT}/examples/toolkit/stock.py .",
         )
 
@@ -53,7 +52,7 @@ class DocumentedCommandTests(PagesTestCase):
             "configuration",
             "command-line",
             "upgrade",
-            "members",
+            "members before self-joining",
             before=f"""{CLUSTER}
                 add --config cluster/node-1/node.toml
                 touch constraints.txt zlayer_consensus-{RELEASE}-py3-none-any.whl
@@ -93,7 +92,7 @@ class DocumentedCommandTests(PagesTestCase):
         """
         self.follow(
             "troubleshooting",
-            "disaster before lost-majority",
+            "lost-data before lost-majority",
             "log-tool",
             before=CLUSTER,
             meanwhile={
@@ -127,7 +126,7 @@ class DocumentedCommandTests(PagesTestCase):
             '
         """
         meanwhile = {"mkdir -m 700 rescue": damage, "zconsensus status --wait": "start_nodes cluster"}
-        self.follow("disaster from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
+        self.follow("lost-data from lost-majority", before=f"{CLUSTER}{disaster}", meanwhile=meanwhile)
 
     def test_wrong_write_is_undone_although_the_cluster_has_been_restarted_since(self) -> None:
         mistake = """
@@ -203,7 +202,7 @@ class DocumentedCommandTests(PagesTestCase):
     def test_nodes_join_by_themselves_with_the_documented_commands(self) -> None:
         before = f"trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/fleet*.py ."
         promoted = "until [ $(zconsensus member list | grep -c voter) = 3 ]; do sleep 0.2; done"
-        self.follow("joining", before=before, meanwhile={"zconsensus member list": promoted})
+        self.follow("members from self-joining", before=before, meanwhile={"zconsensus member list": promoted})
 
     def test_calls_of_a_state_machine_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
         before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/stock_v2.py .

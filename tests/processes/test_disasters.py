@@ -177,7 +177,7 @@ class DamagedNodeTests(DisasterTestCase):
             "aside (never delete it)",
             "member replace",
             "last copy",
-            "docs/repair/disaster.rst",
+            "docs/repair/lost-data.rst",
         ):
             self.assertIn(advice, cluster.nodes[victim].last_log_line())
         return victim

@@ -1,4 +1,4 @@
-"""The configurations of docs/operate/proxies.rst, in real HAProxy and nginx, in front of real nodes with TLS."""
+"""The configurations of docs/operate/networks.rst, in real HAProxy and nginx, in front of real nodes with TLS."""
 
 from __future__ import annotations
 

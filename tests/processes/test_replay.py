@@ -22,7 +22,7 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
 from zlayer_consensus.errors import ExitCode
 
-RECIPES = (DOCS / "repair/apply-failed.rst").read_text() + (DOCS / "tasks/moving-data.rst").read_text()
+RECIPES = (DOCS / "repair/troubleshooting.rst").read_text() + (DOCS / "tasks/moving-data.rst").read_text()
 SKIP, CHECK, FILL = map(dedent, re.findall(r"code-block:: python\n\n((?:   .*\n|\n)+)", RECIPES))
 STOCK = PROGRAMS["stock.py"].read_text()
 APPLY = "def apply(stock, command):\n"

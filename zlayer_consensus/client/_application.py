@@ -27,7 +27,7 @@ class ApplicationClient(ClusterClient, Calls[Request, Response]):
 
     It has the methods of :class:`~zlayer_consensus.Calls`, and the behaviour, the methods and the further parameters of
     a :class:`ClusterClient`. All calls of ``watch`` and ``wait_until`` share two connections to one member, except
-    behind a balancer (:doc:`/operate/proxies`). They may end up to 0.8 s before their timeout. If the cluster is
+    behind a balancer (:ref:`load-balancer`). They may end up to 0.8 s before their timeout. If the cluster is
     unavailable for half a minute of a wait, the client logs a warning.
 
     :param application: an :class:`~zlayer_consensus.Application`. A cluster that runs one with another name refuses

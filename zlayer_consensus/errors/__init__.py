@@ -976,7 +976,7 @@ class ReplayDiverged(OperationalError):
     exit_code = ExitCode.APPLICATION_FAILED
     advice = (
         "nothing is lost: start the previous release again. Then make the change in a new version of the "
-        'application. If the code has not changed, see "A replay that differs" in docs/repair/apply-failed.rst'
+        'application. If the code has not changed, see "A replay that differs" in docs/repair/troubleshooting.rst'
     )
 
     def __init__(self, index: int, own: bytes, recorded: bytes) -> None:
@@ -1008,7 +1008,7 @@ class StorageCorrupt(StorageError):
         "if the other members have a leader, move the data directory aside (never delete it), start the node with an "
         "empty one, and replace the member with zconsensus member replace; otherwise this may be the last copy of the "
         'data, so leave it as it is; see "Recover damaged or lost data" in the documentation '
-        "(docs/repair/disaster.rst)"
+        "(docs/repair/lost-data.rst)"
     )
 
     def __init__(

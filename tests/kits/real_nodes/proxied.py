@@ -1,4 +1,4 @@
-"""Real nodes with TLS behind real HAProxy and nginx, with the configurations of docs/operate/proxies.rst."""
+"""Real nodes with TLS behind real HAProxy and nginx, with the configurations of docs/operate/networks.rst."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ is to find out whether the peer's TCP port is closed."""
 
 @implementer(INetwork)
 class QuicNetwork(StreamNetwork):
-    """Calls peers over QUIC, and over TCP whenever that is not possible. See :doc:`/operate/regions`.
+    """Calls peers over QUIC, and over TCP whenever that is not possible. See :ref:`regions`.
 
     A peer is first called as by a :class:`~zlayer_consensus.network.StreamNetwork`. Once it has replied, a QUIC
     connection for that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number.
