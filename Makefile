@@ -99,7 +99,7 @@ lowest: ## Run the demo and some tests with the lowest versions that setup.cfg a
 	@$(LOWEST)/bin/python -c 'import pip' 2>/dev/null || $(PYTHON) -m venv $(LOWEST)
 	@sed -n -E '/^dev =/q; s/^    ([A-Za-z0-9_.-]+)(\[.*\])?>=([0-9.]+).*/\1==\3/p' setup.cfg >$(LOWEST)/constraints.txt
 	@$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile \
-	    --constraint $(LOWEST)/constraints.txt --editable '.[cron,grpc,quic,sqlite]' pytest hypothesis pydantic
+	    --constraint $(LOWEST)/constraints.txt --editable '.[cron,grpc,quic,sqlalchemy]' pytest hypothesis pydantic alembic
 	@$(LOWEST)/bin/python examples/demo/demo.py
 	@$(LOWEST)/bin/python -m pytest --quiet --no-header $(DEPENDENCY_TESTS)
 

@@ -5,6 +5,7 @@ FUZZ := tests.contrib.fuzz
 VERSION_DEPENDENT += tests/contrib/replicated tests/contrib/kv/adapters --ignore=tests/contrib/replicated/processes
 DEPENDENCY_TESTS += tests/contrib/kv/etcd/test_grpc.py tests/contrib/replicated/sqlite/test_machine.py
 DEPENDENCY_TESTS += tests/contrib/replicated/test_models.py tests/contrib/replicated/test_schedules.py
+DEPENDENCY_TESTS += tests/contrib/replicated/sqlite/test_sqlalchemy.py tests/contrib/replicated/sqlite/test_first_use.py
 
 STORE := --scenario tests.contrib.kv.simulation._coordination:scenario
 CLASSES := --scenario tests.contrib.replicated.simulation._shop:scenario

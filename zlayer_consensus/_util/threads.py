@@ -10,9 +10,10 @@ import traceback
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import dropwhile
-from threading import RLock, Thread
+from threading import Lock, RLock, Thread, current_thread
 from types import FrameType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 _OWNED_LOCK: Final[Any] = type(RLock())
 """The usual lock of a handler. Only the thread that holds it can release it."""
@@ -20,6 +21,9 @@ _PACKAGE: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _FRAMEWORKS: Final = frozenset((*sys.stdlib_module_names, "twisted", "klein", __name__.partition(".")[0])) - {
     "__main__"
 }
+_DEFERRING: Final = WeakKeyDictionary[Thread, bool]()
+"""The threads that defer their interruption, each with whether it has been asked for."""
+_DEFERRING_LOCK: Final = Lock()
 
 
 class Interrupted(SystemExit):
@@ -34,8 +38,31 @@ def interrupt(thread: Thread) -> None:
 
     The exception can arrive anywhere, so the thread must not be given further work.
     """
-    if thread.is_alive() and thread.ident is not None:
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(Interrupted))
+    with _DEFERRING_LOCK:
+        if thread in _DEFERRING:
+            _DEFERRING[thread] = True
+        elif thread.is_alive() and thread.ident is not None:
+            ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(thread.ident), ctypes.py_object(Interrupted))
+
+
+def defer_interruption() -> None:
+    """Let :func:`interrupt` have no effect on this thread until it calls :func:`allow_interruption`."""
+    with _DEFERRING_LOCK:
+        _DEFERRING.setdefault(current_thread(), False)
+
+
+def allow_interruption() -> None:
+    """End the effect of :func:`defer_interruption`, if this thread has called it.
+
+    :raises Interrupted: if the thread was to be interrupted meanwhile.
+    """
+    thread = current_thread()
+    if thread not in _DEFERRING:  # without the lock, which a forked child may have inherited as held
+        return
+    with _DEFERRING_LOCK:
+        is_due = _DEFERRING.pop(thread)
+    if is_due:
+        raise Interrupted
 
 
 def release_log_handlers() -> None:

@@ -152,6 +152,13 @@ class SearchTests(MachineTestCase):
         self.assertEqual(self.refusal(f"INSERT INTO f (rowid) VALUES ({2**63 - 1})"), "constraint")
         self.assertEqual(self.refusal("SELECT * FROM f('\"')"), "invalid_value")
 
+    def test_pending_table_of_fts5_is_created_only_beside_version_0_14_or_later(self) -> None:
+        machine = opened(self, database_class({"tables": TABLES + SEARCH}))
+        older = ["0.9.0", "0.12.0", "0.13.2", ""]
+        newer = ["0.14.0.dev0", "0.14.1", "0.100.0", "1.0.0"]
+        self.assertEqual(list(filter(machine.can_migrate_beside, older + newer)), newer)
+        self.assertTrue(self.machine.can_migrate_beside("0.13.0"))  # its migration has run
+
     def test_table_that_an_earlier_version_has_refused_is_not_created_from_the_log(self) -> None:
         changes = StatementEncoder()
         changes.start(Section(2, CONTEXT.time_ms, is_migration=True))

@@ -21,7 +21,7 @@ from sqlalchemy.dialects.sqlite import insert
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.contrib.kits.storage.sqlite import Scripted, database_class, numbered
-from zlayer_consensus import DomainError
+from zlayer_consensus import Command, DomainError
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import Database
 from zlayer_consensus.contrib.replicated.sqlite._connections import ThreadReader
@@ -72,6 +72,11 @@ class Shop(Scripted):
             self.db.session.add(Item(name=name))
         if refuses:
             raise DomainError("no", "refused")
+
+    @replicated.task
+    @staticmethod
+    def fetch(name: str) -> Command[None]:
+        return Shop.add(name)
 
     @replicated.query
     def count(self, name: str) -> int:
@@ -270,15 +275,23 @@ class SessionTests(SynchronousTestCase):
         self.cluster.propose(Shop.add("secret"))
         self.assertNotIn("secret", str(self.assertRaises(DomainError, self.command, run)))
 
-    def test_models_are_configured_before_a_call_can_be_interrupted_in_that(self) -> None:
-        class Late:
-            pass
+    def test_task_is_enqueued_with_the_objects_and_its_command_has_a_session(self) -> None:
+        def run(shop: Shop, session: orm.Session) -> None:
+            shop.add("x")
+            shop.fetch.enqueue("y")
+            session.rollback()
+            shop.add("a")
+            shop.fetch.enqueue("b")
 
-        models = orm.registry()
-        self.addCleanup(models.dispose)
-        mapper = models.map_imperatively(Late, sa.Table("late", sa.MetaData(), sa.Column("id", primary_key=True)))
-        self.cluster.restart(1)
-        self.assertTrue(mapper.configured)
+        self.command(run)
+        self.cluster.crash(self.cluster.wait_for_leader())
+        self.cluster.wait_for_leader()
+        self.cluster.run_tasks()
+        self.assert_names("ab")
+
+    def test_regexp_is_not_offered(self) -> None:
+        matching = sa.select(Item).where(Item.name.regexp_match("a"))
+        self.assert_fails("no such function: REGEXP", lambda _, session: session.execute(matching))
 
     def test_models_can_be_compared_with_the_tables(self) -> None:
         def differences(shop: Shop) -> Any:

@@ -12,6 +12,8 @@ from random import Random
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
 from twisted.internet.defer import CancelledError, ensureDeferred
 from twisted.internet.task import deferLater
 from twisted.trial.unittest import TestCase
@@ -172,6 +174,28 @@ class QueryTests(ThreadTestCase):
         threads = [await self.cancel_when_running(each) for each in [in_python, lambda db: db.execute(ENDLESS)] * 5]
         await self.wait_until(lambda: not any(each.is_alive() for each in threads) and not self.machine._jobs._running)
         self.assertEqual(await start_query(self.machine, rows), [])
+
+    async def test_many_queries_with_sessions_each_see_one_state_while_rows_are_added(self) -> None:
+        class Row:
+            pass
+
+        def read(db: Database) -> tuple[int, int]:
+            return len(db.session.scalars(sa.select(Row)).all()), db.session.scalar(sa.text("SELECT count(*) FROM t"))
+
+        models = orm.registry()
+        self.addCleanup(models.dispose)
+        models.map_imperatively(Row, sa.Table("t", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True)))
+        queries = []
+        for _ in range(5):
+            queries += [start_query(self.machine, read) for _ in range(20)]
+            draft = self.machine.draft()
+            evaluation = evaluate(self.machine, draft, lambda db: db.session.add(Row()))
+            draft.close()
+            await apply(self.machine, evaluation)
+
+        counts = [await each for each in queries]
+        self.assertEqual([each for each in counts if each[0] != each[1]], [])
+        self.assertEqual(await start_query(self.machine, read), (5, 5))
 
     async def test_cancelled_queries_that_cannot_be_interrupted_delay_neither_others_nor_close(self) -> None:
         threads = [await self.cancel_when_running(self.block) for _ in range(6)]

@@ -1,4 +1,4 @@
-"""The session of SQLAlchemy that a call gets. Only this module imports that library.
+"""The session of SQLAlchemy that a call gets. Importing this module imports that library.
 
 Each ``db`` is a ``Database``, whose module imports this one.
 """
@@ -33,9 +33,11 @@ class _Connection:
 
     def __init__(self, db: Any) -> None:
         self.db = db
-        self.is_ending = self.has_ended = False
+        self.is_ending = False
+        self.has_ended = False
         call = RUNNING.get()
-        self._is_late = db._has_written or bool(call and call.calls and call.calls.writes)
+        has_stored_calls = bool(call and call.calls and call.calls.writes)
+        self._is_late = db._has_written or has_stored_calls
         """Whether the call has changed something that precedes the savepoint, and is not committed."""
         self.has_undone_a_part = False
         self.cursors: set[_Cursor] = set()
@@ -76,9 +78,13 @@ class _Cursor:
 
     def execute(self, sql: str, parameters: Any = ()) -> None:
         if sql.startswith(_CONTROLS):
-            return self.connection.control(sql)
-        self._rows = rows = self.connection.db.execute(sql, parameters)
-        self.rowcount, self.lastrowid = rows.rowcount, rows.lastrowid
+            self.connection.control(sql)
+            return
+
+        rows = self.connection.db.execute(sql, parameters)
+        self._rows = rows
+        self.rowcount = rows.rowcount
+        self.lastrowid = rows.lastrowid
         # For a statement without rows, the names take another compilation.
         columns = rows.columns if rows.rowcount < 0 or "returning" in sql.lower() else []
         self.description = [(name, *[None] * 6) for name in columns] or None
@@ -133,7 +139,8 @@ class Dialect(SQLiteDialect):
 
 
 def _connect() -> _Connection:
-    if (connection := _CONNECTING.get()) is None:
+    connection = _CONNECTING.get()
+    if connection is None:
         raise sqlite3.ProgrammingError("a call has only one connection, which is db.session.connection()")
     return connection
 
