@@ -1,4 +1,4 @@
-"""A list of items as a state machine, with and without a migration, and a client for it.
+"""A list of items as a state machine, also with a migration or with checkpoints, and a client for it.
 
 Several versions of the package run a copy of this file and of the modules ``_ledger_*``, so it imports nothing else
 from ``tests``.
@@ -16,10 +16,11 @@ import zlayer_consensus as zc
 from zlayer_consensus import blocking
 
 if TYPE_CHECKING or __package__:
-    from . import _ledger_machine
+    from . import _ledger_database, _ledger_machine
     from ._ledger_client import keep_calling
     from ._ledger_models import Entry
 else:  # this is the copy
+    import _ledger_database
     import _ledger_machine
     from _ledger_client import keep_calling
     from _ledger_models import Entry
@@ -36,7 +37,8 @@ else:
 
 machine = _ledger_machine.application
 migration = _ledger_migration.application
-KINDS = {"machine": "ledger:machine", "migration": "ledger:migration"}
+checkpoints = _ledger_database.application
+KINDS = {"machine": "ledger:machine", "migration": "ledger:migration", "checkpoints": "ledger:checkpoints"}
 
 
 class Ledger:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from tests import ROOT
+from tests.kits.applications import sqlite_accounts
 from tests.kits.real_nodes.local_cluster import LocalCluster
 from tests.kits.system import ClusterFailed
 from zlayer_consensus.errors import ExitCode
@@ -34,6 +35,7 @@ CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
 RAFT = {"snapshot_logs_since_last": 20, "max_in_snapshot_log_to_keep": 5, "digest_interval": 0.5, "probation": 2}
 REFUSAL = "start the version that the other members run"
+RESUMES = "resumes from its checkpoint"
 
 
 @cache
@@ -85,7 +87,7 @@ class Upgrade:
 
     async def run(self) -> None:
         shutil.copy(self.ledger.__file__, self.module)
-        for path in Path(_ledger.__file__).parent.glob("_ledger_*.py"):
+        for path in (*Path(_ledger.__file__).parent.glob("_ledger_*.py"), sqlite_accounts.__file__):
             shutil.copy(path, self.module.parent)
         self.cluster.choose(self.former)
         await self.harness.start()
@@ -157,13 +159,34 @@ class Upgrade:
     async def replace(self, checkout: Path, *nodes: int, hold: bool = False) -> None:
         """Restart members with a checkout, one at a time."""
         for node_id in nodes:
-            await self.harness.stop({node_id} & set(self.harness.running))
-            self.cluster.choose(checkout, hold)
-            self.harness.restart([node_id])
-            await self.wait_for_health(checkout)
-            status = await self.harness.monitor.status(node_id)
-            if (found := (status["version"], status["toolkit_level"])) != version_and_level(checkout):
-                raise ClusterFailed(f"node {node_id} should run {checkout}, but has the version and level {found}")
+            if self.kind == "checkpoints":
+                await self.replace_database(checkout, node_id, hold)
+            else:
+                await self.harness.stop({node_id} & set(self.harness.running))
+                await self.start_member(checkout, node_id, hold)
+
+    async def replace_database(self, checkout: Path, node_id: int, hold: bool) -> None:
+        """Check that a member resumes from the checkpoint that its stop has taken, also with the other version.
+
+        Node 1 is killed instead. It may have to rebuild, because a checkpoint can be ahead of the member's own log.
+        """
+        log = Path(self.cluster.nodes[node_id].log_path)
+        before = log.read_text("utf-8").count(RESUMES)
+        if node_id == 1:
+            self.harness.kill([node_id])
+            await self.start_member(checkout, node_id, hold)
+        else:
+            await self.harness.stop([node_id])
+            await self.start_member(checkout, node_id, hold)
+            await self.harness.until(lambda: log.read_text("utf-8").count(RESUMES) > before, f"{RESUMES} in {log}")
+
+    async def start_member(self, checkout: Path, node_id: int, hold: bool) -> None:
+        self.cluster.choose(checkout, hold)
+        self.harness.restart([node_id])
+        await self.wait_for_health(checkout)
+        status = await self.harness.monitor.status(node_id)
+        if (found := (status["version"], status["toolkit_level"])) != version_and_level(checkout):
+            raise ClusterFailed(f"node {node_id} should run {checkout}, but has the version and level {found}")
 
     async def zconsensus(self, checkout: Path, *arguments: str) -> tuple[int, str]:
         """Run a command of a checkout, and return its exit code and its output."""

@@ -1,6 +1,6 @@
 """A journal in a database: each command adds a row, so one that is applied twice, or is lost, shows.
 
-This module also runs on version 0.12. ``kept_journals`` and ``lmdb_journal`` have the machines with checkpoints.
+``kept_journals`` and ``lmdb_journal`` have the machines with checkpoints.
 """
 
 from __future__ import annotations
@@ -178,7 +178,7 @@ class SqliteRows(Journal):
 
 @implementer(IWorkingDirectory)
 class RebuiltJournal(SqliteRows):
-    """The journal as a machine for 0.12: it commits each change, and is rebuilt at every start."""
+    """The journal without checkpoints: it commits each change, and is rebuilt at every start."""
 
     def commit(self):
         self.db.commit()
@@ -200,6 +200,3 @@ def release(machine, version=1):
         query=lambda journal, query: journal.rows(query.first, query.limit),
         version=version,
     )
-
-
-rebuilt = release(RebuiltJournal)
