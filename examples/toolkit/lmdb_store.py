@@ -22,6 +22,7 @@ class Store:
     """All tables and indexes are rows of one database, so snapshots and the digest cannot miss a new one."""
 
     digest_kind = "xor of rows 1"
+    restore_commit_bytes = 8_000_000  # so that no commit is large
 
     # Rows. A name is a string, and a value is anything that JSON can hold.
 
@@ -108,7 +109,7 @@ class Store:
             for key, value in zip(parts[:-1:2], parts[1::2], strict=True):
                 self._write(key, value)
             size += len(chunk)
-            if size > 8_000_000:  # so that no commit is large
+            if size > self.restore_commit_bytes:
                 self.checkpoint(b"")
                 size = 0
 

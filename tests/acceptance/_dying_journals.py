@@ -43,6 +43,7 @@ def _dying(machine: type) -> type:
     class Dying(machine):
         def __init__(self):
             self.trap = Path(TRAP).read_text() if Path(TRAP).exists() else ""
+            self.commits = 0
 
         def reach(self, place):
             if place == self.trap:
@@ -60,26 +61,39 @@ def _dying(machine: type) -> type:
             self.reach("before a commit")
             if Path(BALLAST).exists():
                 _fill(Path(BALLAST))
-                self.put(_UNUSED_ROW, bytes(_MORE_THAN_IS_FREE))
+                self.write_large_row()
             super().checkpoint(record)
+            self.commits += 1
             self.reach("after a commit")
 
         def drop_checkpoint(self):
             super().drop_checkpoint()
             self.reach("after drop_checkpoint")
 
-        async def replace_rows(self, rows):
-            async def some():
-                async for number, value in rows:
-                    if number == 150:  # after the first commit
+        async def restore(self, chunks):
+            async def watched(commits):
+                async for chunk in chunks:
+                    yield chunk
+                    if self.commits > commits:
                         self.reach("in restore")
-                    yield number, value
 
-            await super().replace_rows(some())
+            await super().restore(watched(self.commits))
 
     return Dying
 
 
-sqlite = release(_dying(KeptJournal))
-lmdb = release(_dying(LmdbJournal))
+class _Sqlite(KeptJournal):
+    def write_large_row(self):
+        self.put(_UNUSED_ROW, bytes(_MORE_THAN_IS_FREE))
+
+
+class _Lmdb(LmdbJournal):
+    restore_commit_bytes = 1  # so that the restore of a short journal commits on the way, too
+
+    def write_large_row(self):
+        self.put("unused", "", "x" * _MORE_THAN_IS_FREE)
+
+
+sqlite = release(_dying(_Sqlite))
+lmdb = release(_dying(_Lmdb))
 planted = release(HidesItsCommits)

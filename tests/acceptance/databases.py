@@ -3,9 +3,9 @@ Databases with checkpoints survive kills, power cuts and a full disk under load,
 
 Clients repeat calls in their sessions, timers fire, and members fall behind far enough to install snapshots.
 
-``python -m tests.acceptance.databases sqlite --kills 200 --power-cuts 50``, and the same with ``lmdb``. With
-``planted``, the machine has a fault, and the run passes if the model shows that. The power cuts and the full disk need
-the permission to mount file systems.
+``python -m tests.acceptance.databases sqlite --kills 200 --power-cuts 50``, and the same with ``lmdb``, which runs the
+manual's ``lmdb_store.py``. With ``planted``, the machine has a fault, and the run passes if the model shows that. The
+power cuts and the full disk need the permission to mount file systems.
 """
 
 from __future__ import annotations

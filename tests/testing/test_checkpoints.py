@@ -7,6 +7,7 @@ import sqlite3
 import tempfile
 import unittest
 from collections.abc import Callable, Iterator
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -17,8 +18,8 @@ from zope.interface import implementer
 
 from tests.kits.applications import kept_journals as kept
 from tests.kits.applications.journal_scenarios import scenario
-from tests.kits.applications.journals import FORMAT, RebuiltJournal, Write, release
-from tests.kits.applications.lmdb_journal import LmdbJournal
+from tests.kits.applications.journals import RebuiltJournal, Write, release
+from tests.kits.applications.lmdb_journal import LmdbJournal, store
 from tests.kits.simulated_nodes.node_cluster import log_lines
 from zlayer_consensus.errors import StorageFailed
 from zlayer_consensus.storage import ICheckpoints, verify_machine
@@ -50,16 +51,8 @@ class LmdbContractTests(JournalContract, SynchronousTestCase):
 
 class HoldsWriteCursor(LmdbJournal):
     def snapshot(self, version: int) -> Iterator[bytes]:
-        cursor = self.txn.cursor(self.journal)
-        count = self.count
-
-        def chunks(head: bytes) -> Iterator[bytes]:
-            yield FORMAT
-            if count:
-                yield bytes(8) + head
-                yield from (key + value for key, value in cursor if 0 < int.from_bytes(key) <= count)
-
-        return chunks(self.get(0))
+        cursor = self._txn.cursor(self._rows)
+        return chain([store.FORMAT], (key + b"\xff" + value + b"\xff" for key, value in cursor))
 
 
 class TrapTests(SynchronousTestCase):

@@ -1,73 +1,44 @@
-"""The journal on LMDB, with checkpoints."""
+"""The journal as a user would write it on the manual's ``lmdb_store.py``."""
 
 from __future__ import annotations
 
-from contextlib import contextmanager
-
-import lmdb
 from zope.interface import implementer
 
-from zlayer_consensus.storage import ICheckpoints, IRestoresInPlace
+import zlayer_consensus as zc
+from tests.kits.examples import example
+from zlayer_consensus.storage import INewCluster, IStateTimers
 
-from .journals import Journal, release
-
-
-@implementer(ICheckpoints, IRestoresInPlace)
-class LmdbJournal(Journal):
-    def open(self, directory):
-        # Without metasync, a commit is atomic, but a power cut may undo it.
-        self.env = lmdb.open(directory, map_size=1 << 34, max_dbs=2, metasync=False)
-        self.journal = self.env.open_db(b"journal")
-        self.node = self.env.open_db(b"node")
-        self.txn = self.env.begin(write=True)
-        self.load()
-
-    def close(self):
-        self.env.close()  # this aborts the transaction
-
-    def checkpoint(self, record):
-        self.txn.put(b"record", record, db=self.node)
-        self.txn.commit()
-        self.txn = self.env.begin(write=True)
-
-    def drop_checkpoint(self):
-        self.txn.delete(b"record", db=self.node)
-
-    def last_checkpoint(self):
-        return self.txn.get(b"record", b"", db=self.node)
-
-    def put(self, number, value):
-        self.txn.put(number.to_bytes(8), value, db=self.journal)
-
-    def get(self, number):
-        return self.txn.get(number.to_bytes(8), db=self.journal)
-
-    @contextmanager
-    def savepoint(self):
-        outer = self.txn
-        try:
-            with self.env.begin(write=True, parent=outer) as self.txn:
-                yield
-        finally:
-            self.txn = outer
-
-    def committed_rows(self):
-        def rows():
-            with self.env.begin() as reader:
-                yield None
-                for key, value in reader.cursor(self.journal):
-                    yield int.from_bytes(key), value
-
-        started = rows()
-        next(started)
-        return started
-
-    async def replace_rows(self, rows):
-        self.txn.drop(self.journal, delete=False)
-        async for number, value in rows:
-            self.put(number, value)
-            if number % 100 == 99:
-                self.checkpoint(b"")
+store = example("lmdb_store")
 
 
-application = release(LmdbJournal)
+@implementer(IStateTimers, INewCluster)
+class LmdbJournal(store.Store):
+    def execute(self, command, context):
+        number = self.add(command.key, context)
+        if command.key.startswith("refused"):
+            raise zc.DomainError("refused", "as asked for")
+        if command.alarm_ms and self.next_timer() is None:
+            self.put("head", "alarm_at", context.elapsed_ms + command.alarm_ms)
+        return number
+
+    def add(self, key, context):
+        number = self.get("head", "count", 0) + 1
+        self.put("head", "count", number)
+        self.put("journal", f"{number:012}", [key, context.index, context.elapsed_ms])
+        return number
+
+    def next_timer(self):
+        return self.get("head", "alarm_at")
+
+    def on_timer(self, context):
+        self.put("head", "alarm_at", None)
+        self.add("alarm", context)
+
+    def on_new_cluster(self, context):
+        self.add("new cluster", context)
+
+    def rows(self, first=1, limit=5000):
+        return [tuple(row) for _, row in self.scan("journal", start=f"{first:012}", limit=limit)]
+
+    def keys(self):
+        return [key for key, _, _ in self.rows()]
