@@ -11,7 +11,7 @@ class Stock:
 
 
 @dataclass(frozen=True)
-class Add:
+class Add(zc.Command[int]):
     item: str
     count: int
 
@@ -24,5 +24,5 @@ def apply(stock, command):
     return total
 
 
-TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add)
+TYPES = zc.declare_raft_types(request=Add, client_commands=Add)
 application = zc.Application(lambda: zc.FunctionStateMachine(Stock(), apply), name="stock", types=TYPES)

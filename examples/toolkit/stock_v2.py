@@ -11,7 +11,7 @@ class Stock:
 
 
 @dataclass(frozen=True)
-class Add:
+class Add(zc.Command[int]):
     item: str
     count: int
     keep: int = 0
@@ -34,7 +34,7 @@ def query(stock, query):
     return stock.counts.get(query.item, 0)
 
 
-TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add, client_queries=Count)
+TYPES = zc.declare_raft_types(request=Add, client_commands=Add, client_queries=Count)
 application = zc.Application(
     lambda: zc.FunctionStateMachine(Stock(), apply), name="stock", types=TYPES, query=query, version=2
 )

@@ -19,7 +19,7 @@ class Stock:
 
 
 @dataclass(frozen=True)
-class Add:
+class Add(zc.Command[int]):
     item: str
     count: int
     keep: int = 0
@@ -47,7 +47,7 @@ def query(stock, query):
     return stock.items.get(query.item, Item()).count
 
 
-TYPES = zc.declare_raft_types(request=Add, response=int, client_commands=Add, client_queries=Count)
+TYPES = zc.declare_raft_types(request=Add, client_commands=Add, client_queries=Count)
 application = zc.Application(
     lambda: zc.FunctionStateMachine(Stock(), apply),
     name="stock",
