@@ -47,7 +47,7 @@ class _Node:
     def __init__(self, cluster: RealFilesCluster, sessions: int) -> None:
         self._cluster = cluster
         self._node = cluster.bootstrap(1)
-        checkpoints = parts(self._node).checkpoints
+        checkpoints = parts(self._node).replica._checkpoints
         assert checkpoints is not None
         self._checkpoints = checkpoints
         checkpoints._timer.cancel()

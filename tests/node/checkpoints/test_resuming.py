@@ -451,7 +451,7 @@ class DifferenceTests(KeptTestCase):
         self.cluster.until(lambda: not self.stands_aside())
         self.assert_rebuilt("in doubt", "a b", 3)
 
-        self.cluster.until(lambda: not parts(self.node).agreement.knows_of_difference)
+        self.cluster.until(lambda: not parts(self.node).replica._agreement.knows_of_difference)
         self.wait(1.1)
         self.restart()
         self.assert_resumed("a b")
@@ -464,7 +464,7 @@ class DifferenceTests(KeptTestCase):
 
         self.let_member_differ(KeepsRecord)
         self.cluster.result(self.cluster.nodes[3].read_state(lambda _: None))
-        parts(self.cluster.nodes[3]).checkpoints.take()
+        parts(self.cluster.nodes[3]).replica._checkpoints.take()
         self.cluster.until(self.stands_aside)
         self.restart(KeptJournal, node_id=3)
         self.cluster.until(lambda: not self.stands_aside())
@@ -480,10 +480,10 @@ class ReplayCheckTests(KeptTestCase):
     def crash_with_a_digest_after_the_checkpoint(self) -> None:
         self.start(digest_interval=0.5)
         self.write_and_wait("a")
-        parts(self.node).checkpoints._timer.cancel()
+        parts(self.node).replica._checkpoints._timer.cancel()
         self.write("b")
         applied = parts(self.node).applied
-        self.cluster.until(lambda: parts(self.node).own_digests.recorded_index > applied.changed_at)
+        self.cluster.until(lambda: parts(self.node).replica._own_digests.recorded_index > applied.changed_at)
 
     def test_entries_after_the_checkpoint_are_checked_and_a_failure_deletes_the_files(self) -> None:
         self.crash_with_a_digest_after_the_checkpoint()

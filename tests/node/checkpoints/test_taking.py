@@ -460,4 +460,4 @@ class FailureTests(KeptTestCase):
         self.write_and_wait("a")
         self.restart(ForgetsToDrop)
         self.assertRegex(str(self.cause()), "after drop_checkpoint")
-        self.assertTrue(parts(self.node).checkpoints.has_failed)
+        self.assertTrue(parts(self.node).applied.has_failed)

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from ...storage import FunctionStateMachine, IStateMachineStore
+from .._applier import Applier
 from .._base._clock import Timer
 from .._base._context import NodeContext, Part
 from .._execution._processor import CommandProcessor
 from .._state._applied import AppliedState
-from .._writes._applier import Applier
 from ._builder import SnapshotBuilder
 from ._policy import published_index
 

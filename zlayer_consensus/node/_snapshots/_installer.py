@@ -10,11 +10,11 @@ from twisted.python.failure import Failure
 from ...errors import ConsensusError, StorageFull
 from ...raft import RaftCore
 from ...storage import ISnapshotReceiver
+from .._applier import Applier
 from .._base._context import NodeContext, Part
 from .._driver import Driver
 from .._state._applied import AppliedState
 from .._state._disk_space import DiskSpaceMonitor
-from .._writes._applier import Applier
 from ._builder import SnapshotBuilder
 from ._policy import SnapshotPolicy
 

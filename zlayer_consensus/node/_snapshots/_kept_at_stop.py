@@ -6,12 +6,11 @@ from typing import Final
 
 from zope.interface import Interface
 
-from .._base._context import NodeContext
-from .._execution._processor import CommandProcessor
+from .._base._context import NodeContext, Part
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._disk_space import DiskSpaceMonitor
-from .._writes._applier import Applier
 from ._checkpoint_record import CheckpointRecord
+from ._policy import SnapshotPolicy
 
 _WAIT_SECONDS: Final = 5.0
 """How long a stop waits for the batch that is being applied, including the wait of its snapshot."""
@@ -27,21 +26,29 @@ class IKeptAtStop(Interface):
         """Return the record that ``open`` has found. No later ``open`` may find it again."""
 
 
-async def keep_at_stop(
-    node: NodeContext,
-    applied: AppliedState,
-    applier: Applier,
-    processor: CommandProcessor,
-    space: DiskSpaceMonitor,
-    paused_at: float,
-) -> None:
-    """Give the machine a record, if its state is one that a snapshot could save.
+class KeptAtStop(Part):
+    """Gives such a machine its record when the node stops in order."""
 
-    :param paused_at: when applying was paused for good.
-    """
-    while applier.is_ahead and node.clock.seconds() < paused_at + _WAIT_SECONDS:
-        await node.lifecycle.sleep(SLICE_SECONDS)
+    def __init__(
+        self, node: NodeContext, applied: AppliedState, space: DiskSpaceMonitor, policy: SnapshotPolicy
+    ) -> None:
+        super().__init__(node)
+        self._machine = IKeptAtStop(applied.machine)
+        self._applied = applied
+        self._space = space
+        self._policy = policy
+        self.is_sealed = False
+        """Whether the machine has been given a record."""
 
-    is_busy = applier.is_ahead or applier.is_loading or not applied.is_prepared
-    if applied.index and not is_busy and not processor.why_no_snapshot():
-        IKeptAtStop(applied.machine).keep(CheckpointRecord.of(node, applied, space.unsaved_bytes).encode())
+    async def seal(self, paused_at: float) -> None:
+        """Give the machine a record, unless its state is incomplete, or may be wrong.
+
+        :param paused_at: when applying was paused for good.
+        """
+        applied = self._applied
+        while applied.is_ahead and self._clock.seconds() < paused_at + _WAIT_SECONDS:
+            await self._lifecycle.sleep(SLICE_SECONDS)
+
+        if applied.index and applied.may_seal and not self._policy.doubt:
+            self._machine.keep(CheckpointRecord.of(self._node, applied, self._space.unsaved_bytes).encode())
+            self.is_sealed = True

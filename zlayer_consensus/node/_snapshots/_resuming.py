@@ -1,6 +1,8 @@
 """Lets a starting node resume from its machine's last checkpoint, or else empties the machine's directory.
 
 Snapshots and the log make the state durable. The files only save time, so any doubt leads to a rebuild.
+
+The record is the same for a machine with ``ICheckpoints`` and for one with ``IKeptAtStop``, and so are the checks.
 """
 
 from __future__ import annotations
@@ -10,14 +12,19 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import Deferred
 
 from ...raft import RecoveredState, SnapshotPoint
-from ...storage import ICheckpoints, ILogStore, IStateMachineStore, MachineFiles, log_has
-from .._base._checked import open_machine_empty
+from ...storage import FileStateMachine, ICheckpoints, ILogStore, MachineFiles, log_has
 from .._base._context import NodeContext, Part
 from .._execution._replies import describe
 from .._members._run_ids import RunIds
 from .._state._applied import SLICE_SECONDS, AppliedState
 from .._state._sessions import SessionLoader, SessionTable
 from ._checkpoint_record import IN_DOUBT, CheckpointRecord
+from ._kept_at_stop import IKeptAtStop
+
+
+def can_resume(machine: object) -> bool:
+    """Return whether a machine is of a kind that keeps its files from one start to the next."""
+    return bool(ICheckpoints.providedBy(machine) or IKeptAtStop.providedBy(machine))
 
 
 class _Unusable(Exception):
@@ -40,7 +47,7 @@ class Resuming(Part):
         self,
         node: NodeContext,
         log_store: ILogStore,
-        store: IStateMachineStore,
+        store: FileStateMachine,
         files: MachineFiles,
         start: RecoveredState,
         run_ids: RunIds,
@@ -60,7 +67,7 @@ class Resuming(Part):
         self._lifecycle.start_phases.begin("opening its working directory")
         if not await self._files.exist():
             self._log_rebuild("its working directory is empty")
-            await open_machine_empty(self._store)
+            await self._store.open_machine()
             return False
 
         try:
@@ -80,7 +87,7 @@ class Resuming(Part):
             await self._verify_snapshot()
             await self._verify_log()
         self._lifecycle.start_phases.begin("emptying its working directory")
-        await open_machine_empty(self._store)
+        await self._store.open_machine()
         return False
 
     async def _read_record(self, machine: Any) -> bytes:

@@ -78,5 +78,5 @@ class StandingAsideTests(DeployTestCase):
         node = self.nodes[3]
         query = node.query(Account.balance(), stale=True)
         self.assertNoResult(query)
-        parts(node).agreement.compared.send(node.metrics().last_applied)
+        parts(node).replica._agreement.compared.send(node.metrics().last_applied)
         self.cluster.error(query, StandsAside)

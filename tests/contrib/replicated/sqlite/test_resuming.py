@@ -74,7 +74,7 @@ class ResumingTests(SynchronousTestCase):
         client.propose(Tally.add_later(100))
         client.propose(Tally.add(10))
         self.cluster.advance(1)
-        self.patch(self.cluster.node(self.node_id)._runtime.parts._at_shutdown, "_is_too_large", lambda: True)
+        self.patch(self.cluster.node(self.node_id)._runtime.parts.replica._at_shutdown, "_is_too_large", lambda: True)
         self.check_restart(11, resumes=True)
         self.assertEqual(self.machine().measure()[0], 1)
         self.cluster.advance(70)
@@ -85,7 +85,7 @@ class ResumingTests(SynchronousTestCase):
         apply = machine._apply
         held: Deferred[None] = Deferred()
         machine._apply = lambda *arguments: held.addCallback(lambda _: apply(*arguments))
-        self.patch(self.cluster.node(self.node_id)._runtime.parts._at_shutdown, "_is_too_large", lambda: True)
+        self.patch(self.cluster.node(self.node_id)._runtime.parts.replica._at_shutdown, "_is_too_large", lambda: True)
         self.cluster.propose(Tally.add(10))
         self.cluster.advance(1)
         stopping = self.cluster._nodes.shut_down(self.node_id)

@@ -14,28 +14,26 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from itertools import takewhile
+from typing import Protocol
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 
-from ...errors import InvariantBroken, LogCompacted
-from ...raft import Entry, EntryKind, RaftCore
-from ...storage import ILogStore, IStateMachineStore
-from .._application._state_changes import SnapshotRestored
-from .._base._clock import Timer
-from .._base._context import NodeContext, Part
-from .._base._observers import Observers
-from .._base._signal import Signal
-from .._execution._processor import CommandProcessor
-from .._execution._replies import Outcome
-from .._state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
-from .._state._applied_index import AppliedWaits
-from .._state._own_digests import OwnDigests
-from .._state._pauses import ApplyPauses
-from .._state._replay_check import ReplayCheck
-from ._answered import AnsweredProposals
-from ._appended import AppendedProposals
-from ._large_results import LargeResults
+from ..errors import InvariantBroken, LogCompacted
+from ..raft import Entry, EntryKind, RaftCore
+from ..storage import ILogStore, IStateMachineStore
+from ._application._state_changes import SnapshotRestored
+from ._base._clock import Timer
+from ._base._context import NodeContext, Part
+from ._base._observers import Observers
+from ._base._signal import Signal
+from ._execution._processor import CommandProcessor
+from ._execution._replies import Outcome
+from ._state._applied import SLICE_SECONDS, AppliedState, load_newest_snapshot
+from ._state._applied_index import AppliedWaits
+from ._state._own_digests import OwnDigests
+from ._state._pauses import ApplyPauses
+from ._state._replay_check import ReplayCheck
 
 _YIELD_AFTER_SECONDS = 0.001
 """If a slice takes longer than this, no other slice may start until a later turn of the reactor, even if new entries
@@ -46,18 +44,32 @@ _DIGEST = int(EntryKind.DIGEST)
 _CHANGES = frozenset({EntryKind.COMMAND, EntryKind.TIMER})
 
 
+class Callers(Protocol):
+    """All that the applier knows of those who wait for the outcomes of entries."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether outcomes are due, but wait for the next slice. Applying then waits, too."""
+
+    def settle(self, outcome: Outcome, at_once: bool) -> None:
+        """Take the outcome of the entry that was just applied."""
+
+    def deliver_due(self) -> None:
+        """Deliver outcomes, after a slice."""
+
+    def superseded(self, upto: int) -> None:
+        """Note that a snapshot covers the entries up to an index, so that they get no outcome."""
+
+
 class Applier(Part):
     """Feeds committed entries to the processor, and reports their outcomes to the other parts of the node.
 
     It also notifies listeners when the applied index advances; see :meth:`subscribe`.
 
     :param state: the replicated state and its applied index, as loaded from the newest snapshot.
-    :param proposals: receives the outcome of each entry, for the proposals that this node has appended.
-    :param answered: gives the outcomes to the callers after each slice.
     :param observers: receives each change of the state, for the application's subscribers.
     :param waits: the callers that wait until an entry is applied.
     :param replay_check: compares the state with a recorded digest, after the ``DIGEST`` entry that it belongs to.
-    :param large_results: receives the outcome of each entry, for the proposals that this node has forwarded.
     """
 
     def __init__(
@@ -68,14 +80,12 @@ class Applier(Part):
         store: IStateMachineStore,
         state: AppliedState,
         processor: CommandProcessor,
-        proposals: AppendedProposals,
-        answered: AnsweredProposals,
+        callers: Callers,
         digests: OwnDigests,
         observers: Observers,
         pauses: ApplyPauses,
         waits: AppliedWaits,
         replay_check: ReplayCheck,
-        large_results: LargeResults,
     ) -> None:
         super().__init__(node)
         self._core = core
@@ -83,14 +93,12 @@ class Applier(Part):
         self._store = store
         self._state = state
         self._processor = processor
-        self._proposals = proposals
-        self._answered = answered
+        self._callers = callers
         self._digests = digests
         self._observers = observers
         self._pauses = pauses
         self._waits = waits
         self._replay_check = replay_check
-        self._large_results = large_results
         self._chunk_sizes = node.chunk_sizes
         self._commit_index = core.commit_index
         """The highest index that may be applied. All entries up to this index are committed."""
@@ -102,8 +110,7 @@ class Applier(Part):
         self._machine_is_busy = False
         """Whether the processor is applying entries asynchronously: it has returned a Deferred that has not fired."""
         self._async_outcomes: Iterable[Outcome] | None = None
-        """The outcomes of entries that were applied asynchronously, but that the applied index does not cover yet.
-        While this is not None, the state machine is ahead of the applied index."""
+        """The outcomes of entries that were applied asynchronously, but that the applied index does not cover yet."""
         self._fetched: Sequence[Entry] = ()
         """The entries that were last read from the memory of ``RaftCore`` or from the log store. They are kept because
         applying all of them may take several slices."""
@@ -111,22 +118,12 @@ class Applier(Part):
         self._subscribers: list[Callable[[], object]] = []
         self.slice_applied = Signal[int, float]()
         """A slice has applied this many entries in this many seconds, the work of callers and subscribers included."""
-        self.is_loading = False
-        """Whether a leader's snapshot is replacing the state."""
         self.loaded = Signal[()]()
         """A leader's snapshot has replaced the state, and nothing has read or changed it since."""
         self.before_change: Callable[[], object] | None = None
         """Called before each entry or snapshot that may change the machine. It may stop the node."""
         pauses.ended.connect(self._resumed)
         state.readability_changed.connect(self._readability_changed)
-
-    @property
-    def is_ahead(self) -> bool:
-        """Whether the state machine may already contain changes from entries beyond the applied index.
-
-        No snapshot may be taken then, because its contents would not match its index.
-        """
-        return self._state.is_applying or self._machine_is_busy or self._async_outcomes is not None
 
     def subscribe(self, callback: Callable[[], object]) -> None:
         """Call ``callback``, without arguments, whenever the applied index may have advanced."""
@@ -158,7 +155,7 @@ class Applier(Part):
             return
         if self._is_disabled or self._pauses.is_paused:
             return
-        if self._answered.is_behind:  # otherwise slow callers would let results pile up, which may be large
+        if self._callers.is_behind:  # otherwise slow callers would let results pile up, which may be large
             self.pump_later()
             return
         self._run_slice()
@@ -261,6 +258,7 @@ class Applier(Part):
     def _wait_for(self, applying: Deferred[Iterable[Outcome]]) -> None:
         """Pause applying while the processor works asynchronously. Then advance the applied index."""
         self._machine_is_busy = True
+        self._state.is_ahead = True
         resume = self._pauses.pause()
 
         def applied(outcomes: Iterable[Outcome]) -> None:
@@ -276,8 +274,7 @@ class Applier(Part):
         _ = applying.addCallback(applied).addErrback(self._machine_failed)
 
     def _machine_failed(self, failure: Failure) -> None:
-        self._machine_is_busy = False
-        self._async_outcomes = ()  # not None, because the machine may have applied a part of the entries
+        self._machine_is_busy = False  # the state stays ahead: the machine may have applied a part of the entries
         if self._lifecycle.running:  # while the node stops, the machine is expected to abandon its work
             try:
                 failure.raiseException()
@@ -290,6 +287,7 @@ class Applier(Part):
             if not self._lifecycle.running:  # a callback has stopped the node
                 return
         self._async_outcomes = None
+        self._state.is_ahead = False
 
     def _finish(self, outcome: Outcome) -> None:
         """Advance the applied index by one entry, and pass the outcome to subscribers and waiting proposals."""
@@ -299,10 +297,9 @@ class Applier(Part):
             self._notify_digests(entry)
         for change in outcome.changes:
             self._observers.publish(change)
-        self._large_results.applied(outcome)
 
         # A caller may register with a subscriber when it gets its result, and must then not miss the next change.
-        self._proposals.settle(outcome, at_once=self._observers.has_subscriber)
+        self._callers.settle(outcome, at_once=self._observers.has_subscriber)
         if entry.kind == _DIGEST:
             self._replay_check.digest_applied()
 
@@ -319,7 +316,7 @@ class Applier(Part):
 
     def _progress(self) -> None:
         """Deliver outcomes, end the waits for entries that are now applied, and call the subscribers."""
-        self._answered.deliver_due()  # first, so that no result waits for reads, which may be slow
+        self._callers.deliver_due()  # first, so that no result waits for reads, which may be slow
         self._waits.notify()
         for callback in self._subscribers:
             callback()
@@ -381,13 +378,14 @@ class Applier(Part):
         while self._machine_is_busy:
             await self._lifecycle.sleep(self._config.heartbeat_interval)
         self._async_outcomes = None
+        self._state.is_ahead = False
 
         if self.before_change is not None:
             self.before_change()
         self._lifecycle.check_running()
-        self.is_loading = True
+        self._state.is_loading = True
         point = await load_newest_snapshot(self._node, self._store, self._state)
-        self.is_loading = False
+        self._state.is_loading = False
         self.loaded.send()
         self._lifecycle.check_running()
         self.committed(point.last.index)
@@ -400,5 +398,5 @@ class Applier(Part):
         self._observers.publish(SnapshotRestored(self._state.index))
         self.committed(self._core.commit_index)
         self.enable()
-        self._proposals.superseded(self._state.index)
+        self._callers.superseded(self._state.index)
         self._progress()
