@@ -1,4 +1,7 @@
-"""Notices that a function changes a container of its module or of a class. ``heuristics.rst`` has the limits."""
+"""Notices that a function changes a container of its module or of a class.
+
+``docs/internals/heuristics.rst`` has the limits.
+"""
 
 from __future__ import annotations
 
