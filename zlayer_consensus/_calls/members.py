@@ -21,8 +21,15 @@ class MemberCalls:
     ``member`` is an id or a name. The leader executes a change, whichever member is asked, and the result is the
     members once the change is committed. If it is not possible, the call fails with
     :exc:`~zlayer_consensus.errors.MembershipRefused`, whose ``reason`` :doc:`/reference/http-api` explains.
-    After :exc:`~zlayer_consensus.errors.OutcomeUnknown`, you can repeat a call that adds, promotes or moves a member.
-    For the others, look at :meth:`members` first.
+    While the cluster has no leader, a call waits for a leader until its timeout.
+
+    If the leader fails during a change, the call can end with :exc:`~zlayer_consensus.errors.OutcomeUnknown`. The next
+    leader completes the change only if the change is in its log. You can simply repeat a call that adds, promotes or
+    moves a member. Before you repeat any other call, look at :meth:`members`.
+
+    A learner gets a vote only when it has *caught up*: it responds, has disk space, does not :ref:`stand aside
+    <standing-aside>`, and lacks at most 1,000 entries. The committed entries that it lacks may add up to about 8 MiB,
+    plus one entry of any size. :meth:`add_member` and :meth:`promote_member` wait until the learner has caught up.
 
     Timeouts are those of :class:`Calls`. Where a member has to catch up, a node's default is longer by
     ``snapshot_timeout``, and by 100 seconds for each gigabyte of its snapshot. A client then waits for 300 seconds by

@@ -383,12 +383,21 @@ def backup_command(
     The backup contains every write that was acknowledged before the command started, and the cluster keeps running. If
     a majority is lost, there is no leader; --stale then saves the state of one member.
 
-    --directory saves what is intact in the data of a stopped node, and changes nothing there. It reports what it had to
-    leave out. With --from, it goes back to an earlier entry, as zconsensus log replay does, and needs intact data.
+    --directory saves what is intact in the data directory of a stopped node, and changes nothing there. The backup has
+    the newest intact snapshot and the log entries after it, including entries that may not be committed. If an entry is
+    damaged, the backup ends before that entry, and the command lists the damage and the entries that it has left out.
+    The command then exits with 1, and a later --verify does too, although you can restore the backup. If neither a
+    snapshot nor the start of the log is intact, there is no backup.
+
+    With --from, the backup starts from an older snapshot if necessary, so that it has the entry INDEX and all later
+    entries. It can go back as far as zconsensus log replay can. The node may be running, but its data must be intact.
+
+    The directory of a member that stands aside is refused, because restore could not tell that its state differs. Add
+    --force if that member's state is the correct one, or if a majority is lost.
 
     Exit codes: 0 complete, 1 the backup is usable but DIR was damaged or had no log, 2 --from is out of reach, 4 the
-    node of DIR is running or has its data elsewhere, 5 FILE is damaged or too little in DIR is intact, 7 the state in
-    DIR is known to differ, 14 the cluster does not respond or refuses.
+    node of DIR is running or has its data elsewhere, 5 FILE is damaged or too little in DIR is intact, 6 a file cannot
+    be read, 7 the state in DIR is known to differ, 14 the cluster does not respond or refuses.
     """
     if verify + stale + (directory is not None) > 1:
         raise click.UsageError("--stale, --directory and --verify cannot be combined")

@@ -129,10 +129,15 @@ def _convert_export(source: str, importer: Importer, converter: Converter, targe
 def convert_command(source: str, path: str, name: str, out: Output) -> None:
     """Turn data that is too old for a node into the backup NEW, for zconsensus restore.
 
-    OLD is a backup, an export, or the data directory of a stopped node. Of several directories, use that of the member
-    with the newest log. OLD is not changed.
+    OLD is a backup, an export, or the data directory of a stopped node. OLD is not changed. If you have the
+    directories of several members, use the directory with the newest log; the command shows where each log ends.
 
-    The application has to have the name, the types and the defaults that it had.
+    The application must still have the name, the types and the defaults that it had when it wrote the data.
+
+    Only the old version of the toolkit can apply the commands in an old log. If commands follow the newest snapshot,
+    the error names the commit of the toolkit to run once more, so that you can take a backup with it. A state that was
+    saved with conversions of your own, or with files beside its chunks, cannot be converted; the error then names the
+    commit that reads it.
     """
     if os.path.lexists(path):
         raise CommandFailed(f"{path} exists already", ExitCode.CONFIGURATION)

@@ -28,7 +28,7 @@ is to find out whether the peer's TCP port is closed."""
 
 @implementer(INetwork)
 class QuicNetwork(StreamNetwork):
-    """Calls peers over QUIC, and over TCP whenever that is not possible. See :ref:`regions`.
+    """Calls peers over QUIC, and over TCP whenever that is not possible. See :ref:`quic`.
 
     A peer is first called as by a :class:`~zlayer_consensus.network.StreamNetwork`. Once it has replied, a QUIC
     connection for that kind of traffic is opened to its :class:`QuicListener`, at the same IP address and port number.
@@ -37,9 +37,24 @@ class QuicNetwork(StreamNetwork):
 
     One TCP connection to the peer stays open, because only its end shows at once that a process has died.
 
-    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`, but ``tls`` has to be a ``PeerTls``.
+    QUIC is worse than TCP in these respects:
 
-    :raises ConfigError: if it is not.
+    * **Processor time.** QUIC runs in Python, so it limits a fast link. Small messages are sent twice, and so take
+      twice the bytes; messages above 2400 bytes are sent once. If other work keeps the leader's event loop busy, a
+      connection may send only about 20 kB in each iteration of the loop, so a member that lags catches up slowly.
+    * **Outages.** A connection ends after 2 to 3 seconds of silence, also if the peer's process has only stalled. The
+      writes that were being forwarded on that connection then have an unknown outcome.
+    * **Fairness.** Where routers drop packets before a queue of about 10 ms builds up, QUIC takes more than its share
+      of a link. Where other traffic keeps a queue on a lossy link, QUIC is as slow as TCP with CUBIC.
+    * **Maturity.** aioquic has its own implementation of TLS, which has had far less review than OpenSSL.
+
+    :func:`~zlayer_consensus.node_service` and :func:`~zlayer_consensus.run` create this network if you pass
+    ``transport="quic"``. If you build a node from its parts, create both this network and a :class:`QuicListener`.
+
+    The parameters are those of :class:`~zlayer_consensus.HttpNetwork`, but ``tls`` has to be a ``PeerTls``. Its key
+    must be RSA, P-256, P-384, Ed25519 or Ed448; with any other key, the handshakes fail.
+
+    :raises ConfigError: if ``tls`` is not a ``PeerTls``.
     """
 
     def __init__(self, reactor: Any, *, tls: PeerTls | None, **settings: Any) -> None:
