@@ -14,7 +14,7 @@ from zlayer_consensus.contrib.kv import KeyValueClient
 class FragmentsTests(SynchronousTestCase):
     @pytest.mark.slow
     def test_documentation_code_fragments_match_the_public_api_signatures(self) -> None:
-        for name in ("seats", "jobs"):  # fragments import them
+        for name in ("seats", "jobs", "bookshop"):  # fragments import them
             example(name)
         pages = (DOCS / "contrib").glob("*.rst")
         run_fragments(self, pages, (".contrib.kv", *PACKAGES), {**OBJECTS, "client": KeyValueClient})

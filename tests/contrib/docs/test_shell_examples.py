@@ -29,6 +29,23 @@ probation 1
 """Wraps the tutorial's deploy of a bad release. Its probation is so long that it cannot pass on a slow machine."""
 CLIENT = "with blocking.ApplicationClient(Jobs{}) as client:"
 """A line of the tutorial's worker, with a place for further arguments."""
+SAVED_OR_PASTED = r"(?:as\s``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)"
+"""A block of a tutorial: the name of the file to save, whether it is a diff or shows output, and its text."""
+WITHOUT_SQLALCHEMY = """python - <<'END'
+import sys
+sys.modules["sqlalchemy"] = sys.modules["apsw"] = None
+from zlayer_consensus import blocking
+from zlayer_consensus.contrib import replicated
+from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
+
+class Bookshop(ReplicatedDatabase):
+    @replicated.command
+    def add(self, title: str, author: str) -> int: ...
+
+with blocking.ApplicationClient(Bookshop) as client:
+    print("without SQLAlchemy:", client.propose(Bookshop.add("Kipps", "Wells")))
+END
+"""
 
 
 @pytest.mark.slow
@@ -41,9 +58,7 @@ class DocumentedCommandTests(PagesTestCase):
         machines = Machines()
         self.addCleanup(machines.close)
         text, steps, files = PAGES["job-queue"].read_text(encoding="utf-8"), [], dict[str, str]()
-        for name, diff, console, indented in re.findall(
-            r"(?:as\s``(\S+)``:\n\n.*python|code-block:: (?:(diff)|(console))|\w::)\n\n((?:   .*\n|\n)+)", text
-        ):
+        for name, diff, console, indented in re.findall(SAVED_OR_PASTED, text):
             block = dedent(indented).strip() + "\n"
             if "kill -9" in block:  # dev ends all nodes if one ends before it has seen them ready
                 steps.append("until grep -q 'is ready' dev.log; do sleep 0.1; done\n")
@@ -71,6 +86,30 @@ class DocumentedCommandTests(PagesTestCase):
         for line in shown.splitlines():  # two programs print these, in any order
             self.assertRegex(printed, re.sub(r"\w*\d\w*", r"\\w+", re.escape(line)).replace("…", ".*"))
         self.assertIn("the deploy has ended with 9", printed)
+
+    def test_sqlite_file_gets_to_three_nodes_and_a_search_when_its_page_is_followed(self) -> None:
+        machines = Machines()
+        self.addCleanup(machines.close)
+        steps = []
+        files = {}
+        for name, diff, console, indented in re.findall(SAVED_OR_PASTED, PAGES["sqlite"].read_text(encoding="utf-8")):
+            block = dedent(indented).strip() + "\n"
+            if name or diff:
+                path = name or "bookshop.py"
+                files[path] = edited(files[path], block) if diff else block
+                steps.append(f"cat >{path} <<'END'\n{files[path]}END\n")
+            elif console:
+                steps += [*re.findall(r"(?m)^\$ (.*\n)", block), WITHOUT_SQLALCHEMY]
+            elif not SKIPPED.search(block):
+                steps.append(re.sub(r"; wait.*", r"\g<0> || true", block).replace("|| break", "|| exit"))
+            if "zconsensus restore" in block:
+                steps.append(r"printf '\n[raft]\nprobation = 1\n' | tee -a cluster/*/node.toml" + "\n")
+
+        printed = machines.type(f"set -e; trap '{STOP}' EXIT\n{''.join(steps)}echo the end", timeout=300)
+        [shown] = [output.strip() for _, output in examples("sqlite") if output]
+        both = "['The Time Machine', 'The War of the Worlds']"
+        expected = [both, shown, "without SQLAlchemy: 3", " 1 passed", "the end"]
+        self.assertRegex(printed, "(?s)" + ".*".join(map(re.escape, expected)))
 
     def test_calls_of_a_class_in_json_work_at_the_nodes_of_zconsensus_dev(self) -> None:
         before = f"""{CURL}; trap '{STOP}' EXIT; cp {ROOT}/examples/contrib/classes/seats.py .

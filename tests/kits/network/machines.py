@@ -278,6 +278,9 @@ def _main(name: str, argv: list[str]) -> int:
         sys.argv = argv[1:]
         if argv[1] == "-c":
             exec(argv[2], {"__name__": "__main__"})
+        elif argv[1] == "-":
+            sys.path.insert(0, os.getcwd())
+            exec(sys.stdin.read(), {"__name__": "__main__"})
         elif argv[1] == "-m":
             sys.argv = argv[2:]
             sys.path.insert(0, os.getcwd())
