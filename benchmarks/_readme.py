@@ -17,15 +17,10 @@ _CALLERS: Final = (1, 64, 1000)
 """The loads that the README shows. The manual has those in between, too."""
 _ROWS: Final = {
     f"{OURS}, the daemon with TLS": [f"{OURS}, the daemon with TLS"],
-    "the same, with writes packed by a `Batcher`": [f"{OURS}, the daemon with TLS, packed"],
     "PySyncObj, tuned": ["PySyncObj, with its periods at 2 ms", "PySyncObj, appendEntriesUseBatch=False"],
     "the same, with a sync added": [
         "PySyncObj, at 2 ms, with a sync added",
         "PySyncObj, unbatched, with a sync added",
-    ],
-    "the same, with a sync added, and packed": [
-        "PySyncObj, at 2 ms, packed, with a sync added",
-        "PySyncObj, unbatched, packed, with a sync",
     ],
     "hashicorp/raft {version} (Go), tuned": [
         "hashicorp/raft (Go), with its defaults",

@@ -29,6 +29,20 @@ zconsensus init cluster node-1=10.0.0.1 node-2=10.0.0.2 node-3=10.0.0.3 --token 
 FOURTH = """from embedding import shop, zc
 zc.run(4, [zc.InitialMember(4, "127.0.0.1:7004", "127.0.0.1:8004")], "stock4", shop, join=["127.0.0.1:7001"])"""
 """The node that node.rst adds."""
+BLOCK = r"\n\n((?:   .*\n|\n)+)"
+"""The text of a block of code, after the line of its directive."""
+
+
+def saved_files(page: str) -> dict[str, str]:
+    """Return the programs that a page has the reader save, by their names."""
+    text = PAGES[page].read_text(encoding="utf-8")
+    return {name: dedent(code) for name, code in re.findall(rf"as\s``(\S+)``:\n\n.*python{BLOCK}", text)}
+
+
+def diffs(page: str) -> list[str]:
+    """Return the changes that a page has the reader make."""
+    text = PAGES[page].read_text(encoding="utf-8")
+    return [dedent(each).strip("\n") + "\n" for each in re.findall(f"code-block:: diff{BLOCK}", text)]
 
 
 @pytest.mark.slow
@@ -222,30 +236,31 @@ class DocumentedCommandTests(PagesTestCase):
     def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
         text = PAGES["README"].read_text(encoding="utf-8")
         files = dict(re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text))
-        [durable] = re.findall(r"(?s)```python\n(    .*?)```", text)
-        self.assertEqual(len(files) + 1, text.count("```python"))
-        files["durable.py"] = re.sub(r"    log_store = .*\n.*\n", durable, files["parts.py"])
-        in_the_text = "for name in quickstart quickstart parts durable durable; do python $name.py; done"
-        printed = self.paste("README", files, {}, in_the_text).replace("\0", "")
-        expected = ["^3$", "^7$", "1 in stock$", "^PASSED", " 1 passed", "^3\n7\n10\n14\n3\n3\n6$"]
+        self.assertEqual(len(files), text.count("```python"))
+        printed = self.paste("README", files, {}).replace("\0", "")
+        expected = ["^3$", "^7$", r"count=4\) by operator -> 7$", "^3\n6$", "^PASSED", " 1 passed"]
         self.assertRegex(printed, "(?ms)" + ".*".join(expected))
         self.assertNotRegex(printed, "(?im)^error: ")  # set -e misses commands that run in the background
 
     def test_toolkit_tutorial_works_when_it_is_followed_word_for_word(self) -> None:
-        text = PAGES["tutorial"].read_text(encoding="utf-8")
-        block = r"\n\n((?:   .*\n|\n)+)"
-        files = {name: dedent(code) for name, code in re.findall(rf"as\s``(\S+)``:\n\n.*python{block}", text)}
-        durable, bug, fix = (dedent(each).strip("\n") + "\n" for each in re.findall(f"code-block:: diff{block}", text))
+        files = saved_files("tutorial")
+        [durable] = diffs("tutorial")
         files["edited.py"] = edited(files["one_node.py"], durable)
+        printed = self.paste("tutorial", files, {"python one_node.py &&": "mv edited.py one_node.py"})
+        expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$"]
+        self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
+
+    def test_practice_of_repairs_works_when_it_is_followed_word_for_word(self) -> None:
+        files = saved_files("tutorial")
+        bug, fix = diffs("practice")
         files["bug.py"] = edited(files["stock.py"], bug)
         files["fix.py"] = edited(files["bug.py"], fix)
         meanwhile = {
-            "python one_node.py &&": "mv edited.py one_node.py",
             "kill $(jobs -p); wait": "cat *.log >earlier.log; cp bug.py stock.py",  # the restart empties the logs
             "zconsensus log replay cluster/node-1/data --application stock:application --state": "cp fix.py stock.py",
         }
-        printed = self.paste("tutorial", files, meanwhile)
-        expected = ["^3 apples$", "^3 apples\n6 apples$", "^2 apples$", "^3$", "^7$", "^KeyError", "^2$"]
+        printed = self.paste("practice", files, meanwhile)
+        expected = ["^3$", "^7$", "^KeyError", "^2$"]
         self.assertRegex(printed.replace("\0", ""), "(?ms)" + ".*".join(expected))
 
     def test_every_page_with_commands_has_a_test(self) -> None:

@@ -61,7 +61,6 @@ def run_generated(names: dict[str, Any]) -> None:
     [
         "leader_that_was_cut_off_catches_up",
         "delivery_counts_although_its_result_is_lost",
-        "member_is_replaced",
         "upgrade_from_the_last_release",
     ],
 )

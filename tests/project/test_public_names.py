@@ -12,7 +12,7 @@ from zope.interface.interface import InterfaceClass, Method
 import zlayer_consensus as zc
 from tests import DOCS
 from tests.kits.docstrings import run_example
-from zlayer_consensus import blocking, raft, testing
+from zlayer_consensus import aio, blocking, raft, testing
 from zlayer_consensus._util.functions import with_fields_of
 
 from ._public_names import public_names
@@ -103,6 +103,11 @@ MAIN: dict[str, Any] = {
     "node_service": zc.node_service,
     "blocking.ApplicationClient": blocking.ApplicationClient,
     "Cluster": testing.Cluster,
+    "Cluster.crash": testing.Cluster.crash,
+    "DomainError": zc.DomainError,
+    "NodeService": zc.NodeService,
+    "blocking.Node": blocking.Node,
+    "aio.Node": aio.Node,
 }
 
 

@@ -380,8 +380,18 @@ def backup_command(
 ) -> None:
     """Save the state of a running cluster in FILE, or write it to standard output if FILE is "-".
 
-    The backup contains every write that was acknowledged before the command started, and the cluster keeps running. If
-    a majority is lost, there is no leader; --stale then saves the state of one member.
+    The backup contains every write that was acknowledged before the command started, and the cluster keeps running. The
+    member that serves the backup first takes a snapshot, so --timeout has to allow for a snapshot. The command writes a
+    temporary file, and renames it to FILE when the backup is complete, verified and synced. Only the owner can read it.
+
+    While a majority of the members is down, there is no leader, and a normal backup fails. --stale then saves the state
+    that one member has applied, which may lack writes that --directory would find in the member's log:
+
+    \b
+      zconsensus backup --stale --endpoints 10.0.0.2:8001 node-2.backup
+
+    A member whose state differs from the majority's refuses even a stale backup. If its state is the correct one, see
+    docs/repair/states-differ.rst.
 
     --directory saves what is intact in the data directory of a stopped node, and changes nothing there. The backup has
     the newest intact snapshot and the log entries after it, including entries that may not be committed. If an entry is

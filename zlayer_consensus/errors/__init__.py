@@ -280,10 +280,52 @@ class DomainError(RejectedError):
     A command raises it, or a subclass. The refusal is replicated, like any other result. Over HTTP, ``code`` is the
     reason.
 
-    The reason of a subclass is the name of its class. A subclass either takes only a message, as in
-    ``SeatTaken("A1 is taken")``, or is a dataclass or an attrs class. The fields of such a class are its details, and
-    are encoded like a result. Its message is its field ``message``, the result of its ``__str__``, or a list of its
-    fields. Declare each subclass in ``refusals``; see :ref:`refusal-classes`.
+    .. _refusal-classes:
+
+    .. rubric:: Refusals with classes of their own
+
+    A caller can catch a subclass by its class, and read its fields. The reason of a subclass is the name of the class.
+    **Declare each subclass in** ``refusals``. A subclass either takes only a message, or is a dataclass or an attrs
+    class:
+
+    >>> from dataclasses import dataclass
+    >>> from zlayer_consensus import DomainError, declare_raft_types
+    >>> class Closed(DomainError):
+    ...     pass
+    >>> @dataclass
+    ... class SoldOut(DomainError):
+    ...     item: str
+    ...
+    ...     def __str__(self):
+    ...         return f"{self.item} is sold out"
+    >>> types = declare_raft_types(stock.Add, refusals=SoldOut | Closed)
+    >>> Closed("the shop opens at nine").reason, SoldOut("apple").details
+    ('Closed', {'item': 'apple'})
+
+    **Fields.** The fields are the refusal's details. ``details`` returns them in a new dict, so changing the dict has
+    no effect. Fields are encoded like a result: each value must have exactly the type of its field, and the caller gets
+    the values without a call of the constructor. Compute anything else in a ``@property``. Unlike a result, a refusal
+    cannot use :ref:`conversions <conversions>`, nor have instances of a class in a set or as the keys of a dict. Apart
+    from ``message``, no field can have the name of an attribute of ``DomainError``, such as ``reason``, ``details`` or
+    ``code``.
+
+    **The message** is the field ``message``, which must be a ``str``, or the result of ``__str__``, or else a list of
+    the fields. Build the text from the fields alone: at the caller, ``super().__str__()`` is already the whole text.
+    Calling ``super().__init__()`` in ``__post_init__`` resets the message. A class that takes only a message carries
+    nothing else: its ``__slots__`` are not sent, and a class attribute ``message`` is no default for the message.
+
+    **A refusal arrives as a plain** ``DomainError``, which ``except SoldOut`` does not match, in these cases:
+
+    - The class is not declared, even if its base class is. While :ref:`the previous application <machine-versions>`
+      runs during a deploy, it is enough that either release declares the class.
+    - A field has the wrong type, the fields are too large, or the refusal has an attribute that is no field. The detail
+      ``"not sent"`` then gives the cause.
+    - The sender's release has renamed a field, or lacks a field that has no constant default. A note on the error then
+      gives the cause; see ``failure.value.__notes__``.
+
+    No such case stops a node. In the first two cases, each node that raises the class logs a warning once, and
+    :class:`~zlayer_consensus.testing.Cluster` raises ``AssertionError``. Nodes and ``Cluster`` report in the same way a
+    subclass that is given a reason, as in ``Closed("closed", "come back at nine")``; both texts become its message.
 
     :param reason: a machine-readable code. For a subclass, this argument is the message.
     :param message: a human-readable explanation.
