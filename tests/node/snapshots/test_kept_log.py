@@ -70,6 +70,20 @@ class OlderSnapshotTests(SynchronousTestCase):
             newest = self.write_and_save(AT_ONCE)
             self.assertEqual((self.saved(), self.purged), ([rise, newest], 0))
 
+    def test_latest_of_several_version_switches_within_a_week_can_be_undone(self) -> None:
+        self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
+        self.write_and_save(AT_ONCE)
+        firsts = []
+        for version in (2, 3, 4):
+            before = self.saved()[-1]
+            self.cluster.version = version
+            self.restart()
+            self.cluster.until(lambda before=before: self.saved()[-1] > before)
+            firsts.append(self.saved()[-1])
+            *_, newest = [self.write_and_save(AT_ONCE) for _ in range(2)]
+
+        self.assertEqual((self.saved(), self.purged), ([*firsts[-2:], newest], firsts[-2]))
+
     def test_quiet_cluster_keeps_between_one_and_two_weeks_of_log(self) -> None:
         self.start(DiskCluster(self, max_in_snapshot_log_to_keep=1))
         days = []
