@@ -23,6 +23,7 @@ from tests.kits.applications.kept_journals import (
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts
 from zlayer_consensus.errors import ReplayDiverged, StateDiverged, StorageCorrupt, StorageFailed, VersionTooOld
+from zlayer_consensus.node._snapshots._at_shutdown import SnapshotAtShutdown
 from zlayer_consensus.node._snapshots._checkpoint_record import CheckpointRecord
 from zlayer_consensus.storage import FileLogStore, IStopsIfDiverged, MemStateMachine
 
@@ -504,6 +505,16 @@ class ReplayCheckTests(KeptTestCase):
         self.wait(3)
         self.cluster.stop(1)
         self.assertEqual(self.sql("SELECT record FROM checkpoint"), before)
+
+    def test_stop_without_a_snapshot_warns_of_a_rebuild_and_not_of_the_next_start(self) -> None:
+        self.start()
+        self.write("a")
+        self.patch(SnapshotAtShutdown, "_is_too_large", lambda _: True)
+        self.cluster.stop(1)
+        [warning] = self.logged("stops without a new snapshot")
+        self.assertIn("A rebuild of its state would replay the log after entry", warning)
+        self.restart()
+        self.assert_resumed("a")
 
     def test_clean_stop_takes_a_snapshot_so_that_a_changed_apply_meets_no_old_command(self) -> None:
         self.start(_large_snapshot_bytes=100)
