@@ -120,7 +120,7 @@ class Holder:
 
 async def run_job(timing: Timing, lease: Lease, args: Any, timeout: float = math.inf, **options: Any) -> int:
     """Await ``run_process``. If the caller is interrupted, or at the timeout, stop the job; raise once it has ended."""
-    reactor = lease._reactor_for_job()
+    reactor = lease.reactor_for_job()
     if not isinstance(reactor, PrivateReactor):
         raise RuntimeError("this lease is from Twisted's while_leased, so use Twisted's run_process")
     ended = Event[Any]()

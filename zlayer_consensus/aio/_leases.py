@@ -41,7 +41,7 @@ async def while_leased(
     async def run_task(run: Run) -> _T:
         # If all tasks are cancelled, the work may run before its caller. The count of the work's own task says nothing:
         # before Python 3.13, a TaskGroup that has failed leaves it raised.
-        run.lease._is_cancelling = lambda: caller.cancelling() > earlier_cancellations
+        run.lease.interrupt_while(lambda: caller.cancelling() > earlier_cancellations)
         task = asyncio.ensure_future(work(run.lease))
         ended = Event[Any]()
         task.add_done_callback(ended.set)

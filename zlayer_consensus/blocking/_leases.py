@@ -115,5 +115,5 @@ def run_process(
     try:
         return run_blocking(run_job(lease._timing, lease._run.lease, args, seconds, **options))
     except (KeyboardInterrupt, SystemExit):  # for blocking work, these are the cancellation
-        lease._run.lease._is_interrupted = True
+        lease._run.lease.interrupt()
         raise

@@ -78,8 +78,8 @@ def run_process(
     outputs = _descriptor("stdout", stdout), _descriptor("stderr", stderr)
     request = _request(args, cwd, env, min(grace, lease.ttl / 3))
 
-    reactor = lease._reactor_for_job()
-    if threading.get_ident() != lease._thread:
+    reactor = lease.reactor_for_job()
+    if not lease.is_in_own_thread():
         raise RuntimeError("call run_process in the thread of the reactor; with asyncio, use aio.run_process")
     if getattr(sys, "frozen", False):
         raise RuntimeError("run_process needs a Python interpreter, but sys.executable is this program")
@@ -91,7 +91,7 @@ def run_process(
         if isinstance(error, OSError) and error.errno == errno.EBADF:  # of stdout or stderr
             raise
         # Without the loss, this worker would fail one job after the other.
-        raise lease._give_up(TemporaryError(f"the watchdog for {args[0]} cannot start: {error}")) from error
+        raise lease.give_up(TemporaryError(f"the watchdog for {args[0]} cannot start: {error}")) from error
     return job
 
 
@@ -171,8 +171,7 @@ class _Job(Deferred[int]):
         # Together, because the watchdog starts no job without a deadline. Only a huge request has to wait for it.
         with suppress(OSError):
             self._channel.sendall(request + self._deadline())
-        self._lease._jobs.add(self._send_deadline)
-        self._unsubscribe = self._lease._ended.subscribe(self._stop)
+        self._leave_lease = self._lease.add_job(renewed=self._send_deadline, ended=self._stop)
 
     def cancel(self) -> None:
         """Stop the job. The channel stays open, so that renewals can make room for the whole grace."""
@@ -185,11 +184,11 @@ class _Job(Deferred[int]):
 
     def _deadline(self) -> bytes:
         now = _process_watchdog.now()  # first, so that a pause of this process cannot make the deadline later
-        deadline = min(now + self._lease._seconds_left(self._lease._overrun), self._kill_at)
+        deadline = min(now + self._lease.seconds_until_loss(), self._kill_at)
         return b"%f\n" % (-deadline if self._is_cancelled else deadline)
 
     def _send_deadline(self) -> None:
-        if self._lease._leaves_grace and not self._lease.alive:
+        if self._lease.has_ended_with_grace():
             return
         with suppress(OSError):  # the watchdog has exited, or is to stop by the deadline that it has
             self._channel.send(self._deadline(), socket.MSG_DONTWAIT)
@@ -213,10 +212,9 @@ class _Job(Deferred[int]):
         self._reactor.callFromThread(self._conclude, report, watchdog_code, has_deserted)
 
     def _conclude(self, report: dict[str, int], watchdog_code: int, has_deserted: bool) -> None:
-        self._unsubscribe()
         self._channel.close()
         if not has_deserted:  # otherwise, nobody knows when the processes end, so the lease has to run out
-            self._lease._jobs.remove(self._send_deadline)
+            self._leave_lease()
 
         if self._is_cancelled:
             self.errback(CancelledError())
@@ -232,18 +230,18 @@ class _Job(Deferred[int]):
         for word, path in (("no_program", self._program), ("no_directory", self._cwd)):
             if word in report:
                 error = OSError(report[word], os.strerror(report[word]), path)
-                return self._lease._give_up(TemporaryError(str(error))) if error.errno in _SHORTAGES else error
+                return self._lease.give_up(TemporaryError(str(error))) if error.errno in _SHORTAGES else error
 
         if watchdog_code > 0 and "started" not in report:
             text = f"the watchdog for {self._program} cannot start; see the job's stderr"
-            return self._lease._give_up(TemporaryError(text))
+            return self._lease.give_up(TemporaryError(text))
         if "stopped" not in report:
             cause = "its watchdog was killed, or has failed"
         elif report["stopped"]:
             cause = f"its watchdog has got {signal.Signals(report['stopped']).name}"
         else:
             cause = "its lease was ending"
-        return self._lease._give_up(OutcomeUnknown(f"{self._program} was stopped because {cause}"))
+        return self._lease.give_up(OutcomeUnknown(f"{self._program} was stopped because {cause}"))
 
 
 def _kill_group(group: int) -> None:
