@@ -125,8 +125,8 @@ def _request(
         raise TypeError('args is a list, such as ["ls", "-l"]; for a line of the shell, it is ["/bin/sh", "-c", line]')
     if not args:
         raise ValueError("args must begin with the program")
-    if any("=" in name for name in env or ()):
-        raise ValueError("the name of a variable cannot contain =")
+    if any(not name or "=" in name for name in env or ()):
+        raise ValueError("the name of a variable in env cannot be empty, or contain =")
 
     directory = None if cwd is None else encode(cwd)
     variables = None if env is None else {encode(name): encode(value) for name, value in env.items()}
@@ -217,14 +217,23 @@ class _Job(Deferred[int]):
             self._leave_lease()
 
         if self._is_cancelled:
+            if has_deserted:  # or the work could start a successor beside what is left of this job
+                self._lease.give_up(OutcomeUnknown(f"the watchdog for {self._program} was killed, or has failed"))
             self.errback(CancelledError())
         elif "exited" in report:
             if "left" in report:
-                text = "{program} has exited with {code}, and the processes that it has left behind were stopped"
-                _log.warn(text + "; what they wrote may be incomplete", program=self._program, code=report["exited"])
+                self._warn_of_leftovers(report["started"], report["exited"])
             self.callback(report["exited"])
         else:
             self.errback(self._error(report, watchdog_code))
+
+    def _warn_of_leftovers(self, pid: int, code: int) -> None:
+        """Name the job without its arguments, which may have secrets."""
+        text = (
+            "{program} (process {pid}, lease of entry {index}) has exited with {code}, and the processes that it has "
+            "left behind were stopped; what they wrote may be incomplete"
+        )
+        _log.warn(text, program=self._program, pid=pid, index=self._lease.id.index, code=code)
 
     def _error(self, report: dict[str, int], watchdog_code: int) -> Exception:
         for word, path in (("no_program", self._program), ("no_directory", self._cwd)):
