@@ -93,11 +93,12 @@ class Holder(NamedTuple):
     route: str
     ttl: float
     seconds: float
+    overrun: float = 0
 
     @classmethod
     def draw(cls, random: Random) -> Self:
         route = random.choice(("leader", "follower", "client", "pinned client"))
-        return cls(route, random.choice((10, 10, 30)), spread(random, 10, 90))
+        return cls(route, random.choice((10, 10, 30)), spread(random, 10, 90), random.choice((0, 3600)))
 
     async def run(self, caller: Caller) -> None:
         cluster = caller.cluster
@@ -107,16 +108,19 @@ class Holder(NamedTuple):
         target, has_ended = program
 
         async def work(lease: zc.Lease) -> None:
+            relied_until = cluster.now
             try:
                 while True:
-                    relied_until = cluster.now + lease.remaining
+                    if lease.remaining:
+                        relied_until = cluster.now + lease.remaining
                     await deferLater(target.clock, 0.5)
             except CancelledError:
                 if not lease.alive and not has_ended():
-                    cluster.history.lost_leases.append(LostLease(cluster.now, at, self.ttl, relied_until))
+                    loss = LostLease(cluster.now, at, self.ttl, self.overrun, relied_until)
+                    cluster.history.lost_leases.append(loss)
                 raise
 
-        holding = zc.while_leased(target, work, ttl=self.ttl)
+        holding = zc.while_leased(target, work, ttl=self.ttl, overrun=self.overrun)
         _ = holding.addErrback(lambda failure: failure.trap(CancelledError, NodeStopped))
         await cluster.until(has_ended, self.seconds)
         holding.cancel()

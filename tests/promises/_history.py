@@ -88,6 +88,7 @@ class LostLease(NamedTuple):
     time: float
     at: int
     ttl: float
+    overrun: float
     relied_until: float
 
 

@@ -64,11 +64,16 @@ def _floods(history: History) -> Iterator[Violation]:
 
 
 def _leases(history: History, load: _Load) -> Iterator[Violation]:
-    """10: No lease ends while its holder relies on it. One is lost only around an outage, or near the capacity."""
+    """10: No lease ends while its holder relies on it. One is lost only around an outage, or near the capacity.
+
+    With an overrun, the holder keeps the lease until the cluster has ended it, and so for all of its ``ttl``.
+    """
     for loss in history.lost_leases:
         span = loss.time - loss.ttl, loss.time
         text = f"at {caller_name(loss.at)}, which relied on it until {loss.relied_until:.2f}"
         if loss.time < loss.relied_until - 0.001:
             yield Violation(10, "a lease ends early", loss.time, text)
+        elif loss.overrun and loss.time < loss.relied_until + loss.ttl / 10 - 0.001:
+            yield Violation(10, "a lease is given up in spite of its overrun", loss.time, text)
         elif not is_excused(history, loss.at, *span) and not load.is_high(*span):
             yield Violation(10, "a lease is lost without a cause", loss.time, text)
