@@ -104,7 +104,7 @@ def query(state, asked):
 
 
 def run_line(job, lease):
-    return zc.run_process(lease, ["/bin/sh", "-c", job])
+    return zc.run_process(lease, ["/bin/sh", "-c", job], grace=1)
 
 
 def run_worker(calls, name, run_job=run_line, ttl=10):
@@ -126,6 +126,18 @@ def run_worker(calls, name, run_job=run_line, ttl=10):
     return zc.while_leased(calls, work, ttl=ttl)
 
 
+def run_remote_worker(reactor, name, run_job=run_line):
+    """Run a worker until SIGTERM or Ctrl-C. Then wait until its job has stopped, and its lease is released."""
+
+    def stop():
+        working.cancel()
+        return working
+
+    working = run_worker(ApplicationClient(reactor, application), name, run_job)
+    reactor.addSystemEventTrigger("before", "shutdown", stop)
+    return working.addErrback(lambda failure: failure.trap(CancelledError))
+
+
 COMMANDS = Submit | Claim | Finish | zc.LeaseCommand
 
 application = zc.Application(
@@ -138,4 +150,4 @@ application = zc.Application(
 
 if __name__ == "__main__":
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stderr)])
-    react(lambda reactor: run_worker(ApplicationClient(reactor, application), sys.argv[1]))
+    react(run_remote_worker, [sys.argv[1]])

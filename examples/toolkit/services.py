@@ -79,11 +79,11 @@ async def run_agent(client, overrun=0):
     await aio.while_leased(client, work, ttl=15, overrun=overrun)
 
 
-async def main():
+async def main(overrun):
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     async with aio.ApplicationClient(application) as client:
         with suppress(asyncio.CancelledError):
-            await run_agent(client, overrun=3600)  # with 0, no service runs twice, but an outage stops them all
+            await run_agent(client, overrun)
 
 
 COMMANDS = Deploy | Join | zc.LeaseCommand
@@ -96,4 +96,4 @@ application = zc.Application(
 )
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    asyncio.run(main(overrun=3600))  # with 0, no service runs twice, but an outage stops them all

@@ -15,26 +15,21 @@ from contextlib import suppress
 
 import scheduler
 from scheduler import Claim, Finish, HasWork
-from twisted.internet.defer import CancelledError
 from twisted.internet.task import react
 from twisted.logger import globalLogBeginner, textFileLogObserver
 
 import zlayer_consensus as zc
 from zlayer_consensus import aio, blocking
-from zlayer_consensus.client import ApplicationClient
 
 GRACE = 3
 NAME = os.environ.get("WORKER", "")
 
 
-def run_worker(calls):
-    def run_job(job, lease):
-        return zc.run_process(lease, ["/bin/sh", "-c", job], grace=GRACE)
-
-    return scheduler.run_worker(calls, NAME, run_job)
+def run_job(job, lease):
+    return zc.run_process(lease, ["/bin/sh", "-c", job], grace=GRACE)
 
 
-application = scheduler.application.replace(main=run_worker)
+application = scheduler.application.replace(main=lambda node: scheduler.run_worker(node, NAME, run_job))
 second_release = application.replace(
     version=2, previous=application, migrate=lambda old, context: dataclasses.replace(old, leases={})
 )
@@ -42,14 +37,8 @@ second_release = application.replace(
 
 
 def with_twisted(reactor):
-    def stop():
-        working.cancel()
-        return working
-
-    working = run_worker(ApplicationClient(reactor, application))
-    reactor.addSystemEventTrigger("before", "shutdown", stop)
     reactor.callWhenRunning(print, flush=True)
-    return working.addErrback(lambda failure: failure.trap(CancelledError))
+    return scheduler.run_remote_worker(reactor, NAME, run_job)
 
 
 async def with_asyncio():

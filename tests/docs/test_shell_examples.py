@@ -233,6 +233,11 @@ class DocumentedCommandTests(PagesTestCase):
         }
         self.follow("scheduler", before=before, meanwhile=meanwhile)
 
+    def test_agent_runs_a_service_with_the_documented_commands(self) -> None:
+        before = f"trap '{STOP}' EXIT; cp {ROOT}/examples/toolkit/*.py ."
+        meanwhile = {"grep 'is up'": "until grep -q 'is up' agent.log; do sleep 0.2; done"}
+        self.follow("services", before=before, meanwhile=meanwhile)
+
     def test_readme_commands_succeed_when_pasted_unchanged(self) -> None:
         text = PAGES["README"].read_text(encoding="utf-8")
         files = dict(re.findall(r"(?s)Save this as `(\S+)`:\n\n```python\n(.*?)```", text))

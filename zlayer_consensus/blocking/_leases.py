@@ -59,8 +59,17 @@ def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: fl
     """Call ``work(lease)`` under a new lease, and again under another if that is lost; return its result.
 
     This is :func:`zlayer_consensus.while_leased` for blocking programs. ``work`` runs in the caller's thread, while
-    the library's thread renews the lease. Nothing can cancel it, so it has to call :meth:`Lease.sleep` before each
-    outside effect, and finish that within :attr:`Lease.remaining`. After Ctrl-C, the lease runs out.
+    the library's thread renews the lease. After Ctrl-C, the lease is not released, and runs out.
+
+    Nothing can cancel ``work``, so a job that is Python code has to check its lease. :meth:`Lease.sleep` raises as soon
+    as the lease is lost, and ``work`` then starts again. Call it before each outside effect, and give the effect
+    :attr:`Lease.remaining` as its timeout. A job of :func:`run_process` needs neither.
+
+    .. code-block:: python
+
+       for part in parts:
+           lease.sleep(0)
+           upload(part, timeout=lease.remaining)
 
     :param calls: a :class:`Node` that has started, or an :class:`ApplicationClient`.
     :param work: an ordinary function.
@@ -68,6 +77,7 @@ def while_leased(calls: Calls[Any, Any], work: Callable[[Lease], _T], *, ttl: fl
     :param overrun: see :func:`zlayer_consensus.while_leased`. With it, **the work may run at two holders at once,**
         and :meth:`Lease.sleep` returns although no time is :attr:`~Lease.remaining`.
     :raises TypeError: if ``calls`` is anything else, or ``work`` is a coroutine function.
+    :raises RuntimeError: if gevent or eventlet has replaced threads, because a busy greenlet would stop the renewals.
     """
     if not (issubclass(type(calls), Calls) and hasattr(calls, "_background")):
         raise TypeError(f"this while_leased needs a blocking node or client, not {calls!r}")

@@ -48,16 +48,28 @@ def run_process(
 
     No process of the job runs after the lease can have run out, even if this process is killed or paused, or gets
     SIGTERM together with all its descendants. All of them have ended before the Deferred fires, also after a
-    cancellation. :ref:`leased-processes` lists what is out of reach. The lease's ``overrun`` puts that deadline off.
+    cancellation. A *watchdog*, which is a small process for each job, ensures this. The lease's ``overrun`` puts the
+    deadline off. The promise does not cover these:
 
-    When the job's first process has exited, the others get five seconds to end, except for daemons. What is left is
-    stopped, with a warning. The exit code is that of the first process. It is negative if a signal from elsewhere has
-    ended that, and the others are then stopped at once. The job has no input and no terminal.
+    - Work that another service does for the job, such as a container of ``docker run``, or a command behind ``ssh``.
+    - A process of another user, as after ``sudo``. This function waits for it.
+    - A job whose watchdog is paused. So after ``docker pause`` has ended, a job goes on for a moment.
+    - A process that has left the job's process group, if the watchdog gets SIGKILL, or if the system is not Linux.
+
+    **The exit code** is that of the job's first process. When that process has exited, the others get five seconds to
+    end, whatever ``grace`` is; daemons are not waited for. The watchdog then stops what is left, which logs a warning,
+    and does not change the exit code. So a script has to ``wait``, also for a slow filter in bash's ``>(...)``.
+
+    If another program ends the job with a signal, the job has finished. The exit code is then the negative number of
+    the signal, and the other processes are stopped at once. A job that the watchdog has stopped has no exit code, even
+    if it handles SIGTERM and exits with 0: the Deferred fails with ``CancelledError`` or ``OutcomeUnknown``.
+
+    The job has the user of this process. It has no input and no terminal, and inherits no open file but its outputs.
 
     :param lease: the lease that :func:`while_leased` has given to the work.
     :param args: the program and its arguments. No shell reads them.
     :param cwd: the job's working directory; by default, that of this process.
-    :param env: all variables of the job's environment; by default, those of this process.
+    :param env: all variables of the job's environment; by default, those of this process, with any token in them.
     :param stdout: an open file, a descriptor or ``subprocess.DEVNULL``; by default, the output of this process.
     :param stderr: the same, or ``subprocess.STDOUT``.
     :param grace: the seconds between SIGTERM and SIGKILL. With 0, there is no SIGTERM. A job that is cancelled gets all
@@ -68,6 +80,7 @@ def run_process(
         then lost, so its other jobs are stopped, and the work starts again even if it catches the error.
     :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python, or if the system is
         short of tasks, memory or descriptors. The lease is then lost, too.
+    :raises ValueError: if an argument has a NUL, or a name in ``env`` is empty or has ``=``.
     :raises RuntimeError: outside the reactor's thread, or in a frozen executable. Also under the clock of a test;
         ``while_leased`` then ends with this error, even if the work catches it.
     """
