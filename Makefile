@@ -154,6 +154,8 @@ acceptance:: venv ## Kill, stop and starve real nodes for several minutes, and s
 	@$(BIN)/python -m tests.acceptance.databases lmdb --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.databases planted --seed $(SEED)
 	@$(BIN)/python -m tests.acceptance.scheduler
+	@$(BIN)/python -m tests.acceptance.services default
+	@$(BIN)/python -m tests.acceptance.services overrun
 	@$(BIN)/python -m tests.acceptance.sweep --rounds 1
 	@$(BIN)/python -m tests.acceptance.crashes --seeds 5 --further 2
 	@$(BIN)/python -m tests.acceptance.torture --seconds $(SECONDS) --seed $(SEED)

@@ -52,21 +52,21 @@ class Deployment:
     def __init__(self, directory: Path, cleanup: ExitStack) -> None:
         self._directory, self._cleanup = directory, cleanup
         ports = free_ports(9)
-        self._peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
+        self.peer_ports, self.client_ports, self.web_ports = ports[:3], ports[3:6], ports[6:]
         self.nodes: list[subprocess.Popen[str]] = []
         for name, path in PROGRAMS.items():
             self.add_program(name, path.read_text(encoding="utf-8"))
 
     def add_program(self, name: str, text: str) -> None:
         """Write a program into the directory, with the deployment's ports in place of those of the examples."""
-        text = text.replace("7000 + n", f"{self._peer_ports}[n - 1]")
+        text = text.replace("7000 + n", f"{self.peer_ports}[n - 1]")
         text = text.replace("8000 + n", f"{self.client_ports}[n - 1]")
         (self._directory / name).write_text(text, encoding="utf-8")
 
     def run(
         self, *arguments: object, stdout: int | None = None, process_group: int | None = None, **variables: str
     ) -> subprocess.Popen[str]:
-        variables["ZCONSENSUS_ENDPOINTS"] = ",".join(f"127.0.0.1:{port}" for port in self.client_ports)
+        variables.setdefault("ZCONSENSUS_ENDPOINTS", ",".join(f"127.0.0.1:{port}" for port in self.client_ports))
         command, environment = [sys.executable, *map(str, arguments)], {**child_environment(), **variables}
         process = subprocess.Popen(
             command,
@@ -85,12 +85,12 @@ class Deployment:
         """Return the variables that configure a member."""
         members = (
             f'{{id = {n}, peer = "127.0.0.1:{peer}", client = "127.0.0.1:{client}"}}'
-            for n, (peer, client) in enumerate(zip(self._peer_ports, self.client_ports, strict=True), 1)
+            for n, (peer, client) in enumerate(zip(self.peer_ports, self.client_ports, strict=True), 1)
         )
         return {
             "ZCONSENSUS_NODE__ID": str(number),
             "ZCONSENSUS_NODE__DATA_DIR": f"data{number}",
-            "ZCONSENSUS_LISTEN__PEER": f"tcp:{self._peer_ports[number - 1]}:interface=127.0.0.1",
+            "ZCONSENSUS_LISTEN__PEER": f"tcp:{self.peer_ports[number - 1]}:interface=127.0.0.1",
             "ZCONSENSUS_LISTEN__CLIENT": f"tcp:{self.client_ports[number - 1]}:interface=127.0.0.1",
             "ZCONSENSUS_CLUSTER__MEMBERS": f"[{', '.join(members)}]",
         }
