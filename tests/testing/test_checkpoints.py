@@ -21,7 +21,7 @@ from tests.kits.applications.journal_scenarios import scenario
 from tests.kits.applications.journals import RebuiltJournal, Write, release
 from tests.kits.applications.lmdb_journal import LmdbJournal, store
 from tests.kits.simulated_nodes.node_cluster import log_lines
-from zlayer_consensus.errors import StorageFailed
+from zlayer_consensus.errors import DomainError, StorageFailed
 from zlayer_consensus.storage import ICheckpoints, verify_machine
 from zlayer_consensus.testing import Cluster, StateMachineContract
 from zlayer_consensus.testing.simulation._run import run_seed
@@ -112,6 +112,30 @@ class TrapTests(SynchronousTestCase):
                 self.db.execute(f"CREATE TRIGGER IF NOT EXISTS copy AFTER INSERT ON journal {action}")
 
         self.assertIn("and triggers", self.problems(HasTrigger, "test_restore_keeps_what_a_new_machine_has"))
+
+    def test_contract_finds_a_unique_index_that_restore_drops(self) -> None:
+        class HasIndex(kept.KeptJournal):
+            """Refuses the key ``c`` because of the row ``a``."""
+
+            def open(self, directory):
+                super().open(directory)
+                self.db.execute("CREATE UNIQUE INDEX IF NOT EXISTS once ON journal (value) WHERE number < 0")
+
+            def add(self, key, context, pad=b""):
+                if key in ("a", "c"):
+                    added = self.db.execute("INSERT OR IGNORE INTO journal VALUES (?, x'00')", [-ord(key)])
+                    if not added.rowcount:
+                        raise DomainError("taken", key)
+                return super().add(key, context, pad)
+
+        self.patch(JournalContract, "state_of", lambda _, journal: journal.rows())
+        self.assertIn("such as indexes", self.problems(HasIndex, "test_restore_keeps_what_a_new_machine_has"))
+
+    def test_contract_finds_a_command_and_a_migration_that_cannot_be_committed(self) -> None:
+        self.patch(JournalContract, "commands", lambda _: [Write(key) for key in ("a", "b", "c", "orphan")])
+        self.assertIn("FOREIGN KEY", self.problems(kept.DefersAKey, "test_replay_is_deterministic"))
+        self.patch(JournalContract, "version", 2)
+        self.assertIn("FOREIGN KEY", self.problems(kept.DefersAKey, "test_on_version_is_deterministic"))
 
     def test_contract_finds_a_commit_in_close(self) -> None:
         self.assert_crash_fails(kept.CommitsInClose, "after close, .*commit only in checkpoint")
