@@ -179,7 +179,7 @@ BENCHMARKS := benchmarks
 
 # Some parts only, or quickly and without a change of the documentation: make bench ONLY="toolkit log" QUICK=1
 # Beside the nodes of another checkout: make bench ONLY=toolkit AGAINST=../other
-bench: venv ## Measure clusters beside PostgreSQL, etcd and Raft libraries, for docs/reference/performance.rst
+bench: venv ## Measure clusters beside PostgreSQL, dqlite, etcd and Raft libraries, for docs/reference/performance.rst
 	@$(BIN)/python -m $(BENCHMARKS) $(ONLY) $(if $(AGAINST),--against $(AGAINST)) $(if $(QUICK),--quick,--save)
 
 # Some groups only, other inputs, or another checkout: make survey ONLY="calls log" SEED=7 CHECKOUT=../other

@@ -49,6 +49,17 @@ TABLES: Final[Mapping[str, Sequence[Column]]] = {
         Column("99 % (µs)", "p99_us"),
         Column("steal (%)", "steal_percent"),
     ),
+    "dqlite": (
+        Column("work", "work", 24),
+        Column("callers", "callers"),
+        Column("per second", "per_second"),
+        Column("dqlite's", "peer_per_second"),
+        Column("ratio", "ratio"),
+        Column("nodes' CPU (µs)", "nodes_us"),
+        Column("dqlite's", "peer_nodes_us"),
+        Column("steal (%)", "steal_percent"),
+        Column("compared with", "peer"),
+    ),
     "callers": (
         Column("callers", "callers", 20),
         Column("put", "put_share", 4),

@@ -18,6 +18,7 @@ from tests import ROOT
 from tests.contrib.kits.real_nodes.clusters import Store
 from tests.kits.real_nodes.clusters import Etcd, HttpCluster
 
+from ._beside_dqlite import measure_beside_dqlite
 from ._clients import measure_callers
 from ._coordination import measure_coordination
 from ._idle import measure_idle
@@ -38,7 +39,7 @@ from ._wan import measure_wan, missing_wan
 __all__ = ["FullSuite"]
 
 _PAGE: Final = ROOT / "docs/contrib/contrib-performance.rst"
-_IN_PAGE: Final = ("payments", "reads", "callers", "proposals", "overload", "indexes")
+_IN_PAGE: Final = ("payments", "reads", "dqlite", "callers", "proposals", "overload", "indexes")
 """The parts whose tables are written into that page."""
 
 
@@ -70,6 +71,8 @@ class FullSuite(Suite):
                 yield from measure_reads(
                     home, 1000 if quick else 100_000, options.rounds, seconds / (10 if quick else 2)
                 )
+            case "dqlite":
+                yield from measure_beside_dqlite(home, 1 if quick else options.rounds, seconds / (10 if quick else 2))
             case "callers":
                 yield from measure_callers(home, options.rounds, seconds / 5 if quick else seconds)
             case "requests":
@@ -130,7 +133,7 @@ def _page(results: Mapping[str, Any]) -> str:
         "services": beside_services(results),
         "summary": summary({part: results[part]["rows"] for part in SUMMARIZED}),
     }
-    for part in _IN_PAGE:
+    for part in results.keys() & _IN_PAGE:
         columns = TABLES[part]
         headings = [column.heading for column in columns]
         tables[part] = [headings, *(cells(columns, row) for row in results[part]["rows"])]

@@ -35,17 +35,18 @@ def until(what: str, condition: Callable[[], object]) -> None:
         raise Failed(f"{what}: {error}") from None
 
 
-def install(name: str = "") -> str:
+def install(name: str = "", base: str = sys.executable) -> str:
     """Create an environment, unless it has the required versions already, and return the path of its Python.
 
     :param name: a client that needs an environment of its own, for which there is a ``requirements-NAME.txt``.
+    :param base: the Python from which the environment is made.
     """
     requirements = REQUIREMENTS.with_stem(f"requirements-{name}") if name else REQUIREMENTS
     environment = ROOT / f".venv-{name}" if name else ENVIRONMENT
     python, stamp = str(environment / "bin" / "python"), environment / requirements.name
     if not stamp.exists() or stamp.read_bytes() != requirements.read_bytes():
         print(f"Installing into {environment.name} ...", flush=True)
-        subprocess.run([sys.executable, "-m", "venv", "--clear", environment], check=True)
+        subprocess.run([base, "-m", "venv", "--clear", environment], check=True)
         options = ["--quiet", "--disable-pip-version-check", "--no-compile"]
         subprocess.run([python, "-m", "pip", "install", *options, "--requirement", requirements], check=True)
         stamp.write_bytes(requirements.read_bytes())
