@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from twisted.internet.defer import Deferred
 from twisted.trial.unittest import SynchronousTestCase
 
@@ -17,6 +18,7 @@ from tests.contrib.kits.storage.sqlite import (
     numbered,
     opened,
 )
+from tests.kits.sources import run_python
 from zlayer_consensus._calls.read_sets import EVERYTHING, ReadSet
 
 SCHEMA = """
@@ -86,3 +88,17 @@ class ReadSetTests(SynchronousTestCase):
     def test_row_that_the_hook_cannot_read_is_written_and_wakes_everything(self) -> None:
         self.read("SELECT * FROM authors WHERE name = ?", ["anna"])
         self.assertTrue(self.wakes(set(), "INSERT INTO authors (name) VALUES (CAST(x'ff' AS TEXT))"))
+
+    @pytest.mark.slow
+    def test_planner_is_closed_before_the_interpreter_unloads_apsw(self) -> None:
+        printed = run_python(
+            "import atexit\n"
+            "atexit.register(lambda: print(apsw.connections()))  # the first to be registered runs last\n"
+            "import apsw\n"
+            "from zlayer_consensus.contrib.replicated.sqlite._connections import Connection\n"
+            "from zlayer_consensus.contrib.replicated.sqlite._planner import Planner\n"
+            "db = Connection(':memory:')\n"
+            "planner = Planner(db)\n"
+            "db.close()\n"
+        )
+        self.assertEqual(printed, "[]\n")

@@ -8,6 +8,7 @@ satisfy. The authorizer is no substitute: it does not report ``b`` in ``SELECT x
 from __future__ import annotations
 
 import re
+import weakref
 from collections.abc import Mapping
 from contextlib import suppress
 from secrets import token_hex
@@ -85,6 +86,8 @@ class Planner:
 
     def __init__(self, db: Connection) -> None:
         self._shadow = apsw.Connection(":memory:")
+        # Also at exit: APSW can crash if the interpreter's last collection closes a connection with virtual tables.
+        weakref.finalize(self, self._shadow.close)
         self._lock = Lock()
         self._offers: list[_Offer] = []
         self._columns: dict[str, list[_Column]] = {}
