@@ -100,6 +100,22 @@ def test_timer_that_has_ended_cannot_be_cancelled(machine):
         cancelled.cancel()
 
 
+def test_reactor_that_reads_the_time_of_day_gets_a_monotonic_clock(machine):
+    machine.seconds = time.time
+    machine.uptime = 7.0
+    assert clocks.monotonic(machine).seconds() == 7.0
+
+
+def test_clock_that_does_not_read_the_time_of_day_is_used_as_it_is():
+    simulated = Clock()
+    assert clocks.monotonic(simulated) is simulated
+
+    reactor = Clock()
+    reactor.seconds = time.time
+    clocks.install_monotonic_clock(reactor)
+    assert clocks.monotonic(reactor) is reactor
+
+
 def test_users_of_a_reactor_share_one_clock():
     reactor = Clock()
     reactor.seconds = time.time

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+from collections import deque
 from typing import Any
+from unittest.mock import Mock
 
 from twisted.internet.defer import Deferred, DeferredList, gatherResults
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, parts
+from zlayer_consensus import ConsensusConfig
 from zlayer_consensus.errors import DeadlineExceeded, NodeStopped, NotLeader, OutcomeUnknown
 from zlayer_consensus.node import ConsensusNode
+from zlayer_consensus.node._writes._turns import Turns
 from zlayer_consensus.storage import MemStateMachine
+
+_LARGE = bytes(200_000)
+"""A batch is complete with 21 of these commands."""
 
 
 class TurnsTests(SynchronousTestCase):
@@ -57,6 +64,37 @@ class TurnsTests(SynchronousTestCase):
         positions = self.cluster.result(gatherResults(own + later), 60)
         self.assertLess(positions[99], 210)
 
+    def appended_at_once(self, commands: list[Any]) -> int:
+        """Return how many of these commands the leader appends before any time passes. Then wait for all of them."""
+        before = self.leader.metrics().last.index
+        calls = [self.leader.propose(each) for each in commands]
+        self.cluster.clock.advance(0)
+        appended = self.leader.metrics().last.index - before
+        self.cluster.result(gatherResults(calls))
+        return appended
+
+    def test_commands_that_need_several_batches_are_appended_without_a_pause(self) -> None:
+        self.assertEqual(24, self.appended_at_once([_LARGE] * 24))
+
+    def test_backlog_that_needs_several_batches_fills_the_window_without_a_pause(self) -> None:
+        self.assertEqual(32, self.appended_at_once([_LARGE] * 33))
+
+    def test_backlog_of_quick_commands_does_not_wait_for_heartbeats(self) -> None:
+        calls = self.burst(self.leader, 500)
+        self.cluster.run(ConsensusConfig().heartbeat_interval / 2)
+        self.assertEqual(500, sum(each.called for each in calls))
+
+    def test_window_stays_wide_while_bursts_follow_each_other_and_narrows_after_a_quiet_second(self) -> None:
+        self.assertEqual(32, self.appended_at_once([0] * 100))
+        for _ in range(4):
+            self.cluster.run(0.6)
+            self.assertEqual(100, self.appended_at_once([0] * 100))
+
+        for _ in range(2):
+            self.cluster.run(0.6)
+            self.assertEqual(1, self.appended_at_once([0]))
+        self.assertEqual(32, self.appended_at_once([0] * 100))
+
     def test_leader_appends_its_backlog_before_it_stops(self) -> None:
         calls = self.burst(self.leader, 2100, forward=False)  # more than one batch
         self.cluster.result(self.leader.shutdown())
@@ -88,3 +126,15 @@ class TurnsTests(SynchronousTestCase):
         self.assertEqual([NodeStopped] * 68, self.errors_of(calls[32:]))
         self.assertEqual(32, counts.pending)
         self.errors_of(calls[:32])
+
+
+class WindowTests(SynchronousTestCase):
+    def test_window_stays_wide_just_after_a_backlog_that_has_waited_long(self) -> None:
+        turns = Turns(wan=False)
+        turns.room(unapplied=0, arrived=100, now=0.0)
+        turns.hold(deque([Mock()]))
+        turns.applied(entries=32, seconds=0.001)
+        wide = turns.room(unapplied=0, arrived=0, now=5.0)
+        turns.take()
+        self.assertGreater(wide, 32)
+        self.assertEqual(wide, turns.room(unapplied=0, arrived=100, now=5.1))
