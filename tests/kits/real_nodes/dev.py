@@ -52,10 +52,13 @@ class Dev:
         return int(found.stdout)
 
     def has_nodes(self) -> bool:
-        for port in self.ports:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-                return True
-        return False
+        return any(map(listens, self.ports))
+
+
+def listens(port: int) -> bool:
+    with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
+        return True
+    return False
 
 
 @contextmanager
