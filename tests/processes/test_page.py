@@ -87,6 +87,15 @@ class PageTests(BrowserTestCase):
         ):
             state = {"node": 1, "members": members, "quorums": [[1, 2, 3]]}
             self.assertIn(remedy, self.call("cluster.judge(given[0]).remedy", state))
+        alone = problem("no_quorum", "has had no quorum")
+        for members, remedy in (
+            ([member(1, **alone), silent(2), silent(3)], "start those that are down"),
+            ([member(1, **alone), member(2, leader_id=3), silent(3)], "between these two members"),
+            ([member(1, **alone), member(2, **alone), silent(3)], "^act$"),
+        ):
+            judged = self.call("cluster.judge(given[0])", {"node": 1, "members": members, "quorums": [[1, 2, 3]]})
+            self.assertRegex(judged["remedy"], remedy)
+            self.assertRegex(" ".join(judged["remarks"]), "^(?!.*What to do).*n1 has had no quorum")
         replacement = [1, 2, 3], [1, 2, 4]
         self.assertEqual(self.judge([lead, two, silent(3), silent(4)], *replacement)[1], "Degraded")
         self.assertEqual(self.judge([lead, silent(2), three, silent(4)], *replacement)[1], "No quorum at n1")
@@ -230,6 +239,7 @@ class PageTests(BrowserTestCase):
             self.write(leader)
             time.sleep(1)
         self.open(leader)
+        self.assertIn(f"node-{leader} counts these calls since its start", self.text("application-status"))
         self.cluster.kill(leader)
         self.wait_until(lambda: self.leader() != leader and self.text("verdict") == "Degraded")
         self.assertNotIn(self.cluster.nodes[leader].client_address, self.text("source"))

@@ -9,9 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from selenium.webdriver.support.expected_conditions import element_to_be_clickable, staleness_of
+from selenium.webdriver.support.ui import WebDriverWait
 
 from tests.kits.applications import keys
 from tests.kits.real_nodes.processes import WAIT_TIMEOUT
+from tests.kits.web.browser import start_browser
 from tests.kits.web.page import TOKEN, BrowserTestCase
 from zlayer_consensus import blocking
 from zlayer_consensus.tls import CertificateAuthority
@@ -19,8 +22,12 @@ from zlayer_consensus.tls import CertificateAuthority
 RECORD = """
     window.seen = [];
     const text = (id) => document.getElementById(id).textContent;
-    const record = () => seen.push([text('verdict'), text('source-text')]);
+    const record = () => seen.push([text('verdict'), text('summary')]);
     new MutationObserver(record).observe(document.body, {childList: true, subtree: true});
+"""
+ALL_EVENTS = """
+    document.querySelector('#more-events[aria-expanded=false]')?.click();
+    return document.getElementById('events')?.innerText ?? '';
 """
 RECORD_ROLES = """
     window.roles = [];
@@ -51,7 +58,7 @@ class TokenTests(BrowserTestCase):
     def test_token_in_the_address_that_is_too_long_gets_the_form(self) -> None:
         self.browser.get(f"{self.cluster.nodes[1].url}/ui/#token={'x' * 20_000}")
         self.wait_until(lambda: "20,000 characters" in self.browser.find_element("id", "login-note").text)
-        self.assertIn("Any client's token will do", self.text("login-help"))
+        self.assertRegex(self.text("login-help"), "^Any client's token will do.*zconsensus init.*tokens/operator")
         self.enter(TOKEN)
         self.wait_until(lambda: self.text("verdict") == "Healthy")
 
@@ -99,7 +106,7 @@ class NodeTests(BrowserTestCase):
         self.browser.execute_script(RECORD)
 
     def seen(self) -> list[list[str]]:
-        """Return each verdict that the page has shown since it was opened, with what it said about its source."""
+        """Return each verdict that the page has shown since it was opened, with its summary."""
         return list(self.browser.execute_script("return seen"))
 
     def wait_for_view_of_another_member(self) -> None:
@@ -133,6 +140,8 @@ class NodeTests(BrowserTestCase):
         self.cluster.restart(1)
         self.wait_until(lambda: self.text("verdict") == "No quorum at node-1")
         self.assertRegex(self.text("summary"), "^node-1 reaches 1 of 3 voters and needs 2.*may still have a quorum")
+        self.wait_until(lambda: "has had no quorum" in self.text("remarks"))
+        self.assertEqual(self.text("health").count("What to do"), 1)
 
         self.cluster.restart(2)
         self.cluster.restart(3)
@@ -177,6 +186,9 @@ class NodeTests(BrowserTestCase):
         address = self.cluster.nodes[2].client_address
         self.wait_until(lambda: address in self.text("source") and self.text("summary").startswith("node-3 leads"))
         self.assertEqual(self.text("members").count("silent"), 0)
+        # A node that stalls is called silent, too, so only the last notice counts.
+        notices = [summary for verdict, summary in self.seen() if verdict == "Reconnecting"]
+        self.assertEqual(notices[-1], f"The page switches to {address}, which reaches more of the cluster.")
 
     def test_page_says_that_the_others_refuse_its_token_and_takes_another_one(self) -> None:
         for node_id in (2, 3):
@@ -197,6 +209,7 @@ class NodeTests(BrowserTestCase):
         for node_id in self.cluster.nodes:
             self.cluster.kill(node_id)
         self.wait_until(lambda: self.text("summary").startswith("No member responds"))
+        self.assertNotIn("certificate", self.text("health"))
 
     def test_page_at_an_address_that_the_members_do_not_know_blames_only_that_address(self) -> None:
         """As through a tunnel, the other members refuse the page's origin."""
@@ -220,6 +233,75 @@ class NodeTests(BrowserTestCase):
         self.wait_until(lambda: self.text("verdict") == "This node was removed")
         named = [node_id for node_id, each in self.cluster.nodes.items() if each.client_address in self.text("summary")]
         self.assertEqual(named, [2, 3])
+
+
+@pytest.mark.slow
+class CertificateTests(BrowserTestCase):
+    def accept_warning(self) -> None:
+        for button in ("details-button", "proceed-link"):
+            WebDriverWait(self.browser, WAIT_TIMEOUT).until(element_to_be_clickable(("id", button))).click()
+
+    def test_page_links_to_the_members_that_the_browser_may_not_trust_and_switches_once_it_does(self) -> None:
+        self.cluster = self.new_cluster(token=TOKEN, application=keys.NAME)
+        self.cluster.prepare(3)
+        for node_id, node in self.cluster.nodes.items():
+            folder = Path(self.cluster.certificates, f"node-{node_id}")
+            with Path(node.directory, "node.toml").open("a", encoding="utf-8") as config:
+                config.write(f"[tls.client]\ncertificate = '{folder}/certificate.pem'\nkey = '{folder}/key.pem'\n")
+            self.cluster.restart(node_id)
+        self.browser = start_browser(self.addCleanup)
+        for node in self.cluster.nodes.values():
+            self.wait_until(lambda node=node: " in term " in Path(node.log_path).read_text("utf-8"))
+        first, *others = (f"https://{each.client_address}/ui/" for each in self.cluster.nodes.values())
+        self.browser.get(first)
+        self.accept_warning()
+        self.wait_until(lambda: self.browser.find_element("id", "token"))
+        self.enter(TOKEN)
+        self.wait_until(lambda: self.text("verdict") == "Healthy")
+
+        self.cluster.kill(1)
+        self.wait_until(lambda: self.text("verdict") == "Not connected")
+        self.assertIn("may not trust the certificates of the other members", self.text("summary"))
+        self.assertNotIn("No member responds", self.text("summary"))
+        links = self.browser.find_elements("css selector", "#health a")
+        self.assertEqual([each.get_attribute("href") for each in links], others)
+
+        tab = self.browser.current_window_handle
+        links[0].click()
+        [opened] = self.wait_until(lambda: set(self.browser.window_handles) - {tab})
+        self.browser.switch_to.window(opened)
+        self.accept_warning()
+        self.wait_until(lambda: self.browser.find_element("id", "token"))
+        self.browser.switch_to.window(tab)
+        self.wait_until(lambda: self.text("verdict") == "Degraded")
+        self.assertEqual(self.text("source"), f"Live from {self.cluster.nodes[2].client_address}")
+        self.assertEqual(self.browser.find_elements("css selector", "#health a"), [])
+
+
+@pytest.mark.slow
+class NewClusterTests(BrowserTestCase):
+    """As after a new run of ``zconsensus dev``, the new cluster has the address of the old one."""
+
+    def test_page_keeps_its_events_through_a_restart_and_drops_them_for_a_cluster_with_new_data(self) -> None:
+        self.start(keys.NAME, 1)
+        self.open(1)
+        self.wait_until(lambda: self.terms() == [1])
+        self.cluster.kill(1)
+        self.cluster.restart(1)
+        self.wait_until(lambda: self.terms() == [2, 1])
+        old_plot = self.browser.find_element("css selector", "#commits canvas")
+
+        self.cluster.kill(1)
+        shutil.rmtree(Path(self.cluster.nodes[1].directory, "data"))
+        self.cluster.restart(1)
+        self.wait_until(lambda: self.terms()[:1] == [1])
+        self.assertEqual(self.terms(), [1])
+        self.assertTrue(staleness_of(old_plot)(self.browser))
+
+    def terms(self) -> list[int]:
+        """Return the terms in which the events say that the node has led, the latest first."""
+        events = self.browser.execute_script(ALL_EVENTS)
+        return [int(each) for each in re.findall(r"is leader in term (\d+)", events)]
 
 
 @pytest.mark.slow

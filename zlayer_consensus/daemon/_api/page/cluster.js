@@ -77,6 +77,8 @@ const WITH_TRACEBACK = ["calls_fail", "release_failed", "schedule_fails", "timer
 
 const explain = (name, { text, remedy }) => `${name} ${text}${remedy ? `. What to do: ${remedy}` : ""}`;
 
+const isLostQuorum = ({ kind }) => kind === "no_quorum";
+
 /** The problems of a member, each with its name, and whether it needs attention. */
 function problemsOf(member, leader) {
   const { name, status, votes } = member;
@@ -131,12 +133,14 @@ export function viewOf(state) {
 }
 
 /** The verdict of a node that reaches a quorum, but no leader. Only its own link to the leader may have failed. */
-function withoutLeader({ members, node }) {
+function withoutLeader({ members, node }, problems) {
   const own = members.find((each) => each.id === node);
   const follower = members.find((each) => responds(each) && each.status.leader_id);
   const leader = members.find((each) => each.id === follower?.status.leader_id);
   if (!leader || responds(leader) || own.status?.leader_id) {
-    return { verdict: "Electing a leader", summary: "Writes wait for the next leader.", remedy: REMEDIES.leader };
+    const reported = new Set(problems.filter(isLostQuorum).map((each) => each.remedy));
+    const remedy = [...reported].join("; ") || REMEDIES.leader;
+    return { verdict: "Electing a leader", summary: "Writes wait for the next leader.", remedy };
   }
   const summary = `${own.name} does not reach ${leader.name}, which ${follower.name} follows. Writes may still succeed at the others.`;
   return { verdict: `No leader at ${own.name}`, summary, remedy: REMEDIES.link };
@@ -151,7 +155,8 @@ export function judge(state) {
   }
   const leader = leaderOf(members);
   const found = members.flatMap((each) => problemsOf(each, leader));
-  const remarks = remarksOn(found, members);
+  // Without a leader, the verdict's remedy says how to regain the quorum.
+  const remarks = remarksOn(found.map((each) => (!leader && isLostQuorum(each) ? { ...each, remedy: "" } : each)), members);
   if (!quorums.length) {
     const { name, status } = members[0];
     const summary = status.problems.length ? explain(name, status.problems[0]) : `${name} is starting.`;
@@ -165,7 +170,7 @@ export function judge(state) {
       "so it refuses writes. If it is only cut off, the others may still have a quorum.";
     return { health: "bad", verdict: `No quorum at ${name}`, summary, remarks, remedy: REMEDIES.majority };
   }
-  if (!leader) return { health: "warn", remarks, ...withoutLeader(state) };
+  if (!leader) return { health: "warn", remarks, ...withoutLeader(state, found) };
   const remedy = members.some((each) => each.silence && !each.data_lost) ? REMEDIES.silent : "";
   if (weakest(state, (each) => responds(each) && !each.status.full).spare < 0) {
     const summary = "Too few members have space left. Only reads and deletions work until there is room.";

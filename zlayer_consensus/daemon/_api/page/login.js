@@ -20,7 +20,10 @@ function explain() {
       code(`zconsensus token ${address}`), " prints. It stays in this tab.",
     );
   } else {
-    help.replaceChildren("Any client's token will do. It stays in this tab.");
+    help.replaceChildren(
+      "Any client's token will do. For a cluster from ", code("zconsensus init DIRECTORY"), ", enter the text of a file such as ",
+      code("DIRECTORY/tokens/operator"), ". The token stays in this tab.",
+    );
   }
 }
 

@@ -51,11 +51,25 @@ function period(seconds) {
 
 // The state of the whole cluster.
 
-function showHealth({ health, verdict, summary, remarks, remedy }, cluster) {
+/** Link to the pages of some members. They open in new tabs, because this tab has the token. */
+function showLinks(members) {
+  const list = find("member-pages");
+  const labels = members.map(({ name, client_address: address }) => `${name} at ${address}`);
+  if (list.textContent === labels.join("")) return; // a link that is replaced loses the focus
+  list.replaceChildren(...members.map(({ client_address: address }, at) => {
+    const link = make("a", "", labels[at]);
+    link.href = `${location.protocol}//${address}/ui/`;
+    link.target = "_blank";
+    return make("li", "", link);
+  }));
+}
+
+function showHealth({ health, verdict, summary, remarks, remedy, links = [] }, cluster) {
   find("health").dataset.health = health;
   write(find("verdict"), verdict);
   write(find("summary"), summary);
   write(find("remedy"), remedy ? `What to do: ${remedy}` : "");
+  showLinks(links);
   const list = find("remarks");
   remarks = remarks.map((each) => withNames(each, names));
   if ([...list.children].map((each) => each.textContent).join("\n") !== remarks.join("\n")) {
@@ -286,6 +300,7 @@ function showMethods(methods, node, seconds) {
     return [name, rate, mean, ...[calls, refused, failed].map(number.format)];
   });
   fillMethods(find("methods"), rows);
+  write(find("counted-since"), rows.length ? `${names.get(node)} counts these calls since its start.` : "");
   const live = Object.keys(methods).sort().filter((name) => methods[name].live_queries || methods[name].evaluations).map((name) => {
     const { live_queries: waiting = 0, evaluations = 0, unchanged = 0 } = methods[name];
     return [name, ...[waiting, evaluations, unchanged].map(number.format)];
@@ -393,11 +408,11 @@ function showAge() {
 setInterval(showAge, 1000);
 
 /** Withdraw the verdict, also from the tab's title. It must not outlast what is known. */
-function showUnknown(source, verdict, summary = "") {
+function showUnknown(source, verdict, summary = "", links = []) {
   document.body.dataset.live = "no";
   find("health").hidden = false;
   write(find("source-text"), source);
-  showHealth({ health: "unknown", verdict, summary, remarks: [] }, find("cluster").textContent);
+  showHealth({ health: "unknown", verdict, summary, remarks: [], links }, find("cluster").textContent);
   showAge();
 }
 
@@ -439,8 +454,19 @@ const retry = follow({
   late(address) {
     showUnknown("Trying to connect", "Reconnecting", `${address} has stopped sending. What this page shows may be out of date.`);
   },
-  lost(reason, isTokenRefused, hasAskedAll) {
+  switching(address) {
+    showUnknown("Trying to connect", "Reconnecting", `The page switches to ${address}, which reaches more of the cluster.`);
+  },
+  lost({ reason, isTokenRefused, hasAskedAll, others }) {
     endAttempt(isTokenRefused);
+    // A script cannot tell a certificate that the browser refuses from a node that is down.
+    const mayDistrust = location.protocol === "https:" && others.length > 0;
+    if (mayDistrust && !reason) {
+      const summary = `${location.host} does not respond, and this browser may not trust the certificates of the other members. ` +
+        "They may still work: open the page of one, and accept its certificate. This page then reconnects.";
+      showUnknown("Trying to connect", "Not connected", summary, others);
+      return;
+    }
     let cause = `${location.host} does not respond. Other members may still work, but this page cannot ask them`;
     if (reason) cause = reason[0].toUpperCase() + reason.slice(1);
     else if (hasAskedAll) cause = "No member responds to this browser";
@@ -449,6 +475,9 @@ const retry = follow({
   removed(addresses) {
     const summary = `The others serve only the pages of members. Open the page at ${addresses.join(" or ")}.`;
     showUnknown("Not connected", "This node was removed", summary);
+  },
+  replaced() {
+    location.reload(); // the events, the plots and the members' names are all those of the former cluster
   },
   paused() {
     showUnknown("Paused", "Paused");
