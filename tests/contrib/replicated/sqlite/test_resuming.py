@@ -7,11 +7,14 @@ import os
 import shutil
 import sqlite3
 from contextlib import closing
+from pathlib import Path
 from typing import Any
 
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, succeed
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.contrib.kits.storage.sqlite import HeldExecutor, apply, migration_of, opened
+from zlayer_consensus._encoding.raft_types import description_of
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase, _contents, _kept, _library
 from zlayer_consensus.contrib.replicated.sqlite._writer import Writer
@@ -144,23 +147,81 @@ class ResumingTests(SynchronousTestCase):
         self.assertEqual(os.listdir(os.path.dirname(self.path)), [])
         self.check_restart(1, resumes=False)
 
-    def test_damage_that_a_query_has_caught(self) -> None:
-        node = self.cluster.node(self.node_id)
-        self.cluster.wait(node.snapshot())
+    def damage(self, table: str) -> None:
+        """Overwrite the root page of a table, after a snapshot, so that the stop takes none."""
+        self.cluster.wait(self.cluster.node(self.node_id).snapshot())
         writer = self.machine()._writer
-        [(page,)] = writer.run("SELECT rootpage FROM sqlite_master WHERE name = 'tally'")
+        [(page,)] = writer.run("SELECT rootpage FROM sqlite_master WHERE name = ?", [table]) or [(1,)]
         _contents.checkpoint(writer, "TRUNCATE")
         with open(self.path, "r+b") as file:
             file.seek((page - 1) * writer.page_bytes)
             file.write(bytes(writer.page_bytes))
-        self.assertFalse(self.cluster.wait(node.query(Tally.is_readable())))
+
+    def test_damage_that_a_query_has_caught(self) -> None:
+        self.damage("tally")
+        self.assertFalse(self.cluster.wait(self.cluster.node(self.node_id).query(Tally.is_readable())))
         self.check_restart(1, resumes=False)
+
+    def test_damage_in_the_schema(self) -> None:
+        self.damage("sqlite_master")
+        self.check_restart(1, resumes=False)
+
+    def test_member_that_cannot_apply_an_entry(self) -> None:
+        self.machine()._writer.run("DELETE FROM tally")
+        self.cluster.propose(Tally.add(1))
+        self.cluster.advance(1)
+        self.check_restart(2, resumes=False)
 
     def test_member_that_differs(self) -> None:
         self.machine()._writer.run("UPDATE tally SET n = 5")
         self.cluster.propose(Tally.add(1))
         self.cluster.advance_until(lambda: self.cluster.node(self.node_id).metrics().digest.differed)
         self.check_restart(2, resumes=False)
+
+
+class FilesTests(SynchronousTestCase):
+    def stopped(self) -> str:
+        """Return the directory that an orderly stop has left."""
+        machine = opened(self, Tally)
+        self.successResultOf(apply(machine, migration_of(machine)))
+        machine.keep(b"record")
+        self.successResultOf(machine.close())
+        return machine._directory
+
+    def test_start_reads_the_files_in_a_thread(self) -> None:
+        """A million timers, or a long write-ahead log, take seconds."""
+        directory = self.stopped()
+        executor = HeldExecutor()
+        executor.stop = lambda: succeed(None)
+        machine = description_of(Tally).make_machine()
+        machine.use_threads(lambda name: executor)
+
+        opening = machine.open(directory)
+        self.assertIn("kept", os.listdir(directory))
+        executor.release()
+        self.successResultOf(opening)
+        self.addCleanup(lambda: self.successResultOf(machine.close()))
+
+        self.assertEqual(machine.last_checkpoint(), b"record")
+        self.assertFalse(machine.definition.pending_migrations(machine.records.releases))
+
+    def test_files_are_durable_before_the_note_and_so_is_its_deletion(self) -> None:
+        steps = []
+        self.patch(_kept, "sync_file", lambda descriptor: steps.append(os.fstat(descriptor).st_ino))
+        self.patch(_kept, "sync_directory_of", lambda path: steps.append(os.path.exists(note)))
+        directory = os.path.abspath(self.mktemp())
+        note = os.path.join(directory, "kept")
+        files = [Path(directory, name) for name in ("1.sqlite", "1.sqlite-wal")]
+        os.mkdir(directory)
+        for each in files:
+            each.touch()
+
+        _kept.seal(str(files[0]), b"record")
+        self.assertEqual(steps, [*(each.stat().st_ino for each in files), False])
+
+        steps.clear()
+        self.assertEqual(_kept.unseal(directory), (str(files[0]), b"record"))
+        self.assertEqual(steps, [False])
 
     def test_log_that_is_half_shortened(self) -> None:
         self.patch(_library, "_SHRINK_BYTES", 20_000)
