@@ -152,6 +152,7 @@ def test_run_of_a_database_through_deploys_follows_from_its_seed() -> None:
     assert first.verdict == "passed"
     assert first.counts["migration"] > 1
     assert first.counts["task started"]
+    assert first.counts["resumed from a checkpoint"]
     assert run_seed(10, _shop.scenario) == first
 
 

@@ -1,4 +1,4 @@
-"""The working directory of a state machine with checkpoints, which outlasts the processes of a simulated machine."""
+"""The working directory of a state machine that keeps its files. It outlasts the processes of a simulated machine."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ class KeptFiles:
         self._runs = 0
         self._loses_commits = False
         self.in_use: MachineFiles | None = None
-        """The machine of the last process, with its files."""
+        """The machine of the last process, with its files, if it has checkpoints. A machine that keeps its files only
+        at a stop cannot be closed without its threads, and distrusts its files after a crash."""
 
     def next_directory(self) -> str:
         """Return the working directory for a new process."""
