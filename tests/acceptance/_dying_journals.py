@@ -8,7 +8,6 @@ node might notice that first, and refuse entries. Its database would then never 
 
 from __future__ import annotations
 
-import errno
 import os
 import signal
 from pathlib import Path
@@ -17,26 +16,14 @@ from tests.kits.applications.journals import release
 from tests.kits.applications.kept_journals import HidesItsCommits, KeptJournal
 from tests.kits.applications.lmdb_journal import LmdbJournal
 
+from ._loop_disks import fill
+
 TRAP = "trap"
 PLACES = ("after open", "before a commit", "after a commit", "after drop_checkpoint", "in restore", "after close")
 BALLAST = "data/.ballast"
 _UNUSED_ROW = 1 << 62
 _MORE_THAN_IS_FREE = 32 << 20
 """The size of a row that fits neither into the database's free pages, nor into what the node may free meanwhile."""
-
-
-def _fill(path: Path) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
-    try:
-        for size in (16 << 20, 1 << 20, 4096):
-            try:
-                while True:
-                    os.posix_fallocate(descriptor, os.fstat(descriptor).st_size, size)
-            except OSError as error:
-                if error.errno != errno.ENOSPC:
-                    raise
-    finally:
-        os.close(descriptor)
 
 
 def _dying(machine: type) -> type:
@@ -60,7 +47,7 @@ def _dying(machine: type) -> type:
         def checkpoint(self, record):
             self.reach("before a commit")
             if Path(BALLAST).exists():
-                _fill(Path(BALLAST))
+                fill(Path(BALLAST))
                 self.write_large_row()
             super().checkpoint(record)
             self.commits += 1

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import fcntl
 import os
 import struct
 import subprocess
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 _SHUTDOWN = 0x8004587D
 """``EXT4_IOC_SHUTDOWN``"""
@@ -65,6 +67,21 @@ class LoopDisks:
     def _unmount(self, node_id: int) -> None:
         _run("umount", self._directories[node_id])
         self._mounted.remove(node_id)
+
+
+def fill(path: Path) -> None:
+    """Let a file take all the free space of its file system."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
+    try:
+        for size in (16 << 20, 1 << 20, 4096):
+            try:
+                while True:
+                    os.posix_fallocate(descriptor, os.fstat(descriptor).st_size, size)
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    raise
+    finally:
+        os.close(descriptor)
 
 
 def _hide_mounts() -> None:

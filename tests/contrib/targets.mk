@@ -31,6 +31,8 @@ acceptance:: venv
 	@$(BIN)/python -m tests.contrib.acceptance.snapshot_load --keys 200000 --rounds 3 --seed $(SEED)
 	@$(BIN)/python -m tests.contrib.acceptance.memory --rounds 20 --seed $(SEED)
 	@$(BIN)/python -m tests.contrib.acceptance.migration
+	@$(BIN)/python -m tests.contrib.acceptance.tracker --seed $(SEED)
+	@$(BIN)/python -m tests.contrib.acceptance.kept_database --seed $(SEED)
 	@$(BIN)/python -m tests.contrib.acceptance.large_database --gigabytes $(GIGABYTES)
 	@$(BIN)/python -m tests.contrib.acceptance.torture --seconds $(SECONDS) --seed $(SEED)
 	@$(BIN)/python -m tests.contrib.acceptance.torture --churn --driver asyncio --seconds $(SECONDS) --seed $(SEED)

@@ -1,0 +1,102 @@
+"""What the scenarios with the tracker share: writers during each step, and a comparison with the model after it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection
+from pathlib import Path
+from random import Random
+
+from tests.acceptance._harness import WAIT_TIMEOUT, Harness, run_concurrently
+from tests.acceptance._under_load import UnderLoad
+from tests.kits.system import ClusterFailed
+
+from ._tracker import Tracker
+from ._tracker_model import TeamModel, compare
+
+_TEAMS = 4
+_PAUSE = 0.05
+"""Seconds between two commands of a writer."""
+_STARTS = re.compile(r"(resumes) from its checkpoint|(rebuilds) its state")
+
+
+class TrackerScenario(UnderLoad):
+    """A scenario in which no call may fail, and every member has to equal the model.
+
+    :param writes: how many commands come before and after the action of each step, at least.
+    """
+
+    def __init__(self, harness: Harness, writes: int) -> None:
+        super().__init__(harness, Tracker)
+        self._writes = writes
+        self._teams = [TeamModel(f"team {n}", Random(harness.random.getrandbits(64))) for n in range(_TEAMS)]
+
+    @property
+    def _addresses(self) -> list[str]:
+        return [self._cluster.nodes[each].client_address for each in self._harness.running]
+
+    def _outcomes(self) -> Counter[str]:
+        return sum((team.outcomes for team in self._teams), Counter())
+
+    async def _step(self, what: str, action: Callable[[], Awaitable[object]]) -> None:
+        """Do something while all teams write, and then compare the members with the model."""
+        is_over = False
+
+        def propose(call: object) -> Awaitable[object]:
+            return self._client.propose(call, timeout=WAIT_TIMEOUT)
+
+        async def write(team: TeamModel) -> None:
+            while not is_over:
+                await team.write(propose)
+                await self._harness.sleep(_PAUSE)
+
+        async def act() -> None:
+            nonlocal is_over
+            await self._progress()
+            await action()
+            await self._progress()
+            is_over = True
+
+        await run_concurrently([act(), *map(write, self._teams)])
+        await self._compare(what)
+
+    async def _progress(self) -> None:
+        wanted = self._outcomes().total() + self._writes
+        await self._harness.until(lambda: self._outcomes().total() >= wanted, f"{wanted} commands")
+
+    async def _compare(self, after: str) -> None:
+        members = self._harness.running
+        for node_id in members:
+            member = self._client.at(self._cluster.nodes[node_id].client_address)
+            rows = await compare(self._teams, member, f"node {node_id} after {after}")
+        self._harness.report(f"after {after}, the nodes {members} equal the model, with {rows:,} rows")
+
+    async def _start_again(self, nodes: Collection[int], *allowed: str) -> None:
+        """Start nodes, and check how each gets its database.
+
+        :param allowed: ``resumes``, ``rebuilds``, or both.
+        """
+        logs = {node_id: Path(self._cluster.nodes[node_id].log_path) for node_id in nodes}
+        sizes = {node_id: log.stat().st_size for node_id, log in logs.items()}
+
+        def start_of(node_id: int) -> re.Match[str] | None:
+            return _STARTS.search(logs[node_id].read_bytes()[sizes[node_id] :].decode())
+
+        self._harness.restart(nodes)
+        await self._cluster.wait_ready(nodes, WAIT_TIMEOUT)
+        await self._harness.until(lambda: all(map(start_of, nodes)), "each node to log how it has started")
+        for node_id in nodes:
+            how = "".join(start_of(node_id).groups(""))
+            if how not in allowed:
+                raise ClusterFailed(f"node {node_id} {how} its database; see {logs[node_id]}")
+
+    def _data(self, node_id: int) -> Path:
+        return Path(self._cluster.nodes[node_id].directory, "data")
+
+    def _check_logs(self) -> None:
+        self._harness.check_logs()
+        for node in self._cluster.nodes.values():
+            if "differs from" in Path(node.log_path).read_text("utf-8", "replace"):
+                raise ClusterFailed(f"{node.log_path}: the members have differed")
+        self._harness.report(f"the outcomes of the commands: {dict(self._outcomes())}")
