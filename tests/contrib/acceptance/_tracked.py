@@ -94,8 +94,9 @@ class TrackerScenario(UnderLoad):
     def _data(self, node_id: int) -> Path:
         return Path(self._cluster.nodes[node_id].directory, "data")
 
-    def _check_logs(self) -> None:
-        self._harness.check_logs()
+    def _check_logs(self, besides: Collection[int] = ()) -> None:
+        """See :meth:`Harness.check_logs`. The members must also never have differed."""
+        self._harness.check_logs(besides)
         for node in self._cluster.nodes.values():
             if "differs from" in Path(node.log_path).read_text("utf-8", "replace"):
                 raise ClusterFailed(f"{node.log_path}: the members have differed")

@@ -26,6 +26,8 @@ __all__ = ["KeptDatabase", "main"]
 
 _DISK_BYTES = 1 << 30
 _BALLAST = ".ballast"
+_CRAMPED = 2
+"""The node whose disk is filled."""
 _EITHER = ("resumes", "rebuilds")
 _SYNCS_OF_A_STOP = {
     "the database": ["rebuilds"],
@@ -64,7 +66,7 @@ class KeptDatabase(TrackerScenario):
         finally:
             harness.kill(harness.running)
             self._disks.unmount()
-        self._check_logs()
+        self._check_logs(besides=[_CRAMPED])
 
     async def _harm(self) -> None:
         await self._step("a power cut after a stop of all nodes", self._cut_after_stop)
@@ -118,18 +120,16 @@ class KeptDatabase(TrackerScenario):
 
     async def _fill_in_stop(self) -> None:
         """The note finds no room. The stop still has to be orderly."""
-        node_id = self._any()
-        self._set_trap(node_id, "fill 1")
-        await self._harness.stop([node_id])
-        (self._data(node_id) / _BALLAST).unlink()
-        await self._start_again([node_id], "rebuilds")
+        self._set_trap(_CRAMPED, "fill 1")
+        await self._harness.stop([_CRAMPED])
+        (self._data(_CRAMPED) / _BALLAST).unlink()
+        await self._start_again([_CRAMPED], "rebuilds")
 
     async def _fill_before_start(self) -> None:
-        node_id = self._any()
-        await self._harness.stop([node_id])
-        ballast = self._data(node_id) / _BALLAST
+        await self._harness.stop([_CRAMPED])
+        ballast = self._data(_CRAMPED) / _BALLAST
         fill(ballast)
-        await self._start_again([node_id], *_EITHER)
+        await self._start_again([_CRAMPED], "resumes")
         ballast.unlink()
 
 

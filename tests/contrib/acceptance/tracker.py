@@ -58,11 +58,15 @@ class TrackerInOperation(TrackerScenario):
             saved = deepcopy(self._teams)
             await self._step("the backup and a kill of the leader", self._kill_leader)
 
-        await self._restore(backup)
+        await harness.stop(harness.running)
         self._teams = saved
-        async with self._connected():
-            await self._compare("the restore")
-            await self._step("an orderly restart of the new cluster", self._restart_all)
+        await self._restore(backup)
+
+        # After the loss of a majority, the backup comes from the directory of a survivor.
+        await harness.stop(harness.running)
+        rescued = backup.with_name("rescued.backup")
+        await self._command("backup", "--directory", str(self._data(1)), str(rescued))
+        await self._restore(rescued)
         self._check_logs()
 
     async def _kill_leader(self) -> None:
@@ -96,11 +100,10 @@ class TrackerInOperation(TrackerScenario):
             team.most_priority = 5
 
     async def _restore(self, backup: Path) -> None:
-        """Replace the cluster by a restored one. Each node finds the old cluster's database, which it must not use."""
-        await self._harness.stop(self._harness.running)
+        """Replace the stopped cluster. Each new node finds the old cluster's database, which it must not use."""
         nodes = [self._cluster.nodes[each] for each in _FOUNDERS]
         members = [f"--member={each.node_id}={each.peer_address},{each.client_address}" for each in nodes]
-        restored = Path(self._cluster.directory, "restored")
+        restored = Path(self._cluster.directory, f"from-{backup.stem}")
         application = self._cluster.application
         await self._command(
             "restore", str(backup), "--application", application, f"--out={restored}", "--yes", *members
@@ -113,6 +116,10 @@ class TrackerInOperation(TrackerScenario):
             shutil.rmtree(old)
             new.rename(old)
         await self._start_again(_FOUNDERS, "rebuilds")
+
+        async with self._connected():
+            await self._compare(f"the restore of {backup.name}")
+            await self._step("an orderly restart of the new cluster", self._restart_all)
 
 
 def main() -> int:
