@@ -122,6 +122,8 @@ class Applier(Part):
         """A leader's snapshot has replaced the state, and nothing has read or changed it since."""
         self.before_change: Callable[[], object] | None = None
         """Called before each entry or snapshot that may change the machine. It may stop the node."""
+        self.after_change: Callable[[], object] | None = None
+        """Called after an entry was applied at once. If it sets ``AppliedState.has_failed``, the outcome is dropped."""
         pauses.ended.connect(self._resumed)
         state.readability_changed.connect(self._readability_changed)
 
@@ -246,6 +248,11 @@ class Applier(Part):
                 state.is_applying = False  # reads that accept a stale state may run while the machine works
                 self._wait_for(outcomes)
                 return False  # end the slice, so that snapshots and reads can run before the next entries
+
+            if self.after_change is not None:
+                self.after_change()
+                if state.has_failed:
+                    return False
 
             for outcome in outcomes:
                 self._finish(outcome)

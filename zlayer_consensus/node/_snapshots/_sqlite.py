@@ -32,7 +32,7 @@ class OwnCommits:
     def watch(self, machine: object) -> None:
         """Note the connections among the attributes that are in a transaction. Call it after ``drop_checkpoint``."""
         connection = getattr(sys.modules.get("sqlite3"), "Connection", ())
-        values = list(getattr(machine, "__dict__", {}).values())
+        values = _attributes_of(machine)
         self._has_ended = {each: False for each in values if isinstance(each, connection) and _is_open(each)}
 
     def has_begun_again(self) -> bool:
@@ -43,6 +43,13 @@ class OwnCommits:
             elif has_ended:
                 return True
         return False
+
+
+def _attributes_of(machine: object) -> list[Any]:
+    state: Any = object.__getstate__(
+        machine
+    )  # the ``__dict__``, or a pair of it and the slots; None if empty
+    return [value for part in (state if isinstance(state, tuple) else [state]) if part for value in part.values()]
 
 
 def _is_open(db: Any) -> bool:
