@@ -46,9 +46,7 @@ class OwnCommits:
 
 
 def _attributes_of(machine: object) -> list[Any]:
-    state: Any = object.__getstate__(
-        machine
-    )  # the ``__dict__``, or a pair of it and the slots; None if empty
+    state: Any = object.__getstate__(machine)  # the ``__dict__``, or a pair of it and the slots; None if empty
     return [value for part in (state if isinstance(state, tuple) else [state]) if part for value in part.values()]
 
 
