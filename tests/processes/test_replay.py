@@ -22,7 +22,8 @@ from tests.kits.real_nodes.processes import WAIT_TIMEOUT, ProcessesTestCase
 from tests.kits.system import child_environment
 from zlayer_consensus.errors import ExitCode
 
-RECIPES = (DOCS / "repair/troubleshooting.rst").read_text() + (DOCS / "tasks/moving-data.rst").read_text()
+MOVING_DATA = (DOCS / "tasks/migrations.rst").read_text().split(".. _new-layout:")[1]
+RECIPES = (DOCS / "repair/troubleshooting.rst").read_text() + MOVING_DATA
 SKIP, CHECK, FILL = map(dedent, re.findall(r"code-block:: python\n\n((?:   .*\n|\n)+)", RECIPES))
 STOCK = PROGRAMS["stock.py"].read_text()
 APPLY = "def apply(stock, command):\n"

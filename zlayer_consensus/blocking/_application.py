@@ -16,20 +16,21 @@ class ApplicationClient(BaseApplicationClient[Request, Response], ClusterMethods
 
     It connects at the first call. ``with`` closes it. The following holds for the clients and nodes of ``aio``, too:
 
-    - **Threads.** Plain calls start threads only briefly: to look up a host name, and to send a request that many
-      threads share. Watches and nodes run in :ref:`the background thread <client-threads>`, and a node has others for
-      its files. A blocking call from the background thread raises ``RuntimeError``.
+    - **Threads.** Calls and watches run in the caller's thread. They start other threads only briefly: to look up a
+      host name, and to send a request that many threads share. Nodes and the renewals of ``while_leased`` run in
+      :ref:`the background thread <client-threads>`, and a node has further threads for its files. A blocking call from
+      the background thread raises ``RuntimeError``.
     - **Fork.** A client works in the child, with connections of its own. So it suits ``multiprocessing``, and gunicorn
-      with or without ``--preload``. Watches and started nodes stay with the parent, and raise ``RuntimeError`` in the
-      child.
-    - **Pickle.** ``multiprocessing`` needs it unless it forks. A client's copy has the token, the paths of the TLS
-      files, and connections of its own. A function that you pass has to be one that can be pickled.
-    - **The end of the program.** ``atexit`` functions can make calls. They can use nodes only if they were registered
-      after the client or node was made, and the background thread runs already.
-    - **Zip files.** One has to have the package with all its files. For PyInstaller, pass
+      with or without ``--preload``. The work of the background thread stays with the parent: in the child, a node that
+      the parent has started raises ``RuntimeError``.
+    - **Pickle.** ``multiprocessing`` pickles a client unless it forks. The client's copy has the token, the paths of
+      the TLS files, and connections of its own. If you pass a function to the client, the function must be picklable.
+    - **The end of the program.** An ``atexit`` function can make calls. It can use a node only if you registered the
+      function after you made the client or node, and if the background thread runs already.
+    - **Zip files.** A zipped program must contain the package with all its files. For PyInstaller, pass
       ``--collect-all zlayer_consensus``.
-    - **gevent and eventlet.** Plain calls work. Watches and nodes raise ``RuntimeError``, because a busy greenlet would
-      stop them.
+    - **gevent and eventlet.** Calls and watches work. Nodes and ``while_leased`` raise ``RuntimeError``, because a busy
+      greenlet would stop the background thread.
 
     The example uses ``stock.py`` from :doc:`/start/tutorial`.
 

@@ -26,26 +26,55 @@ if TYPE_CHECKING:
 class ClusterClient(MemberCalls):
     """Asks a cluster for its status, and administers it, whichever application it runs.
 
-    It also has the methods of :class:`~zlayer_consensus.MemberCalls`.
+    It also has the methods of :class:`~zlayer_consensus.MemberCalls`. A call from another thread than the reactor's, or
+    from an asyncio task, fails with ``RuntimeError`` and does nothing. The following sections apply to every client,
+    with or without Twisted.
 
-    The client finds and follows the leader, and fails over to another member when one fails. A call from another
-    thread than the reactor's, or from an asyncio task, fails with ``RuntimeError`` and does nothing.
+    .. _how-clients-work:
 
-    A single call is sent at once, and calls that wait meanwhile share a request. Each has its own result, error and
-    timeout. Calls that overlap in time have no order.
+    .. rubric:: Failover and retries
 
-    A call's timeout limits all its attempts together:
+    The client finds the leader, and follows it. If a member fails or is silent, or during an election, the client
+    repeats the request. The cluster applies a command only once, however often the client sends it, because the client
+    has a :ref:`session <sessions>`. A call's timeout limits all its attempts together:
 
-    - If a member is silent for 3 seconds, the client tries another one, and doubles that time for each attempt. A
+    - If a member is silent for 3 seconds, the client tries another member, and doubles this time for each attempt. A
       member that is running a query does not count as silent. If the timeout passes while a member waits for the
-      cluster, as one does that is cut off, the next call starts at another member.
+      cluster, for example because the member is cut off, the next call starts at another member.
     - An overloaded leader refuses a command that it could not complete within the time of the attempt. The client then
-      doubles that time, up to half of the remaining timeout.
-    - A response that is not from a node, such as a proxy's page, counts as lost. So does one of more than 64 MiB,
-      except for a backup, which arrives in parts.
-    - The client opens a session before its first command, and another one when that has expired. While the disks are
-      full, it cannot open one. The cluster still accepts deletions, but one whose response is lost then ends with
-      ``OutcomeUnknown``. So does every administrative operation, such as ``add_member``, because it has no session.
+      doubles the time of the attempt, up to half of the remaining timeout. So a command with a long timeout can wait in
+      the leader's queue, but the client takes longer to notice a leader that hangs.
+    - A response that is not from a node, such as a proxy's page, counts as lost. A response of more than 64 MiB counts
+      as lost, too, except for a backup, which arrives in parts.
+    - The client opens a session before its first command, and a new session when the old one has expired. While the
+      disks are full, the client cannot open a session. The cluster still accepts deletions, but a deletion whose
+      response is lost then ends with ``OutcomeUnknown``. An administrative operation, such as ``add_member``, never has
+      a session, so it always ends with ``OutcomeUnknown`` if its response is lost.
+
+    .. _calls-batching:
+
+    .. rubric:: Many calls at a time
+
+    The client sends a single call at once. Calls that are made while this request is in progress go together into the
+    next request, after 5 ms at the latest. Threads share requests if more than four of them call at a time, and their
+    calls then wait for up to 20 ms.
+
+    A shared request is not a transaction. Each call has its own result, error and timeout, and does not wait for the
+    results of the other calls. Cancelling a call, or interrupting it with Ctrl-C, affects no other call. Calls that
+    overlap in time have no order.
+
+    .. _client-connections:
+
+    .. rubric:: Connections
+
+    A client makes at most 256 calls at a time, so that it stays well below the usual limit of 1024 open files. Further
+    calls wait, until their timeout at most.
+
+    An address that a member advertises may lead to another cluster from the client's machine. For example,
+    ``127.0.0.1:8001`` is not the same host at both ends of a tunnel. The client therefore sends the cluster's id with
+    every request, and the nodes of other clusters refuse the request (:ref:`which-cluster`).
+
+    .. rubric:: Errors
 
     Errors are those of :doc:`/reference/errors`, with the text and attributes that the node gave them. A request that a
     node refuses for another reason fails with :exc:`~zlayer_consensus.errors.RequestRefused`. If no member responds,

@@ -1,6 +1,6 @@
 """How nodes call each other: the contract of a transport, the messages and their encoding, and the transports.
 
-To add a transport, add a package here. ``docs/tasks/transports.rst`` shows how to write one.
+To add a transport, add a package here. ``docs/tasks/parts.rst`` shows how to write one.
 
 - ``_interfaces``: the contract: :class:`INetwork` calls peers, and :class:`IRaftService` is called by them.
 - ``_messages``, ``_endpoints``, ``_codec``, ``_entries``, ``_errors``: the messages, and their form on any wire.

@@ -23,12 +23,14 @@ _CHUNK_BYTES: Final = 64 << 10
 class ClientTls:
     """TLS for the clients of a cluster, with files that may be replaced while it is in use.
 
-    Each node has to present a certificate for the host name or IP address at which it is called.
+    Each node has to present a certificate for the host name or IP address at which it is called. If a file has changed,
+    the client reads it again when it makes its next connection.
 
     :param authority: path of one or more CA certificates that the nodes' certificates must be issued by; empty for the
         system's trusted CAs.
     :param certificate, key: paths of the client's own certificate and of its private key, if the nodes ask for one.
-    :param crl: path of the certificate revocation lists of these CAs; empty if there are none.
+    :param crl: path of the certificate revocation lists of these CAs; empty if there are none. The client refuses a
+        node whose certificate is revoked.
     :raises ConfigError: if a file cannot be used. Its field is ``authority``, ``certificate``, ``key`` or ``crl``.
     """
 

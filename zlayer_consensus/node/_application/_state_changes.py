@@ -43,8 +43,13 @@ class TimerFired:
 class SnapshotRestored:
     """A snapshot has replaced the state. The changes that led to it are not reported, so read the state again.
 
-    It is also reported after a state machine's ``on_version`` and ``on_new_cluster``. See :ref:`new-cluster`.
-    It takes the place of a change that cannot be copied, and of the changes during which the member stood aside.
+    A node restores a snapshot when it starts, and when it is far behind the leader. Subscribers also get this change:
+
+    - after a migration, and after a state machine's ``on_version`` or :ref:`on_new_cluster <new-cluster>`;
+    - when a member ceases to :ref:`stand aside <standing-aside>`, in place of the changes that it has withheld;
+    - in place of a change that cannot be copied, such as a result that is a generator. The node logs the failure;
+    - in place of a change of a ``previous`` application that cannot be converted to the new classes. An example is a
+      timer of ``previous`` whose result contains an instance of one of your classes.
 
     :param index: the index of the last entry that the snapshot includes.
     """

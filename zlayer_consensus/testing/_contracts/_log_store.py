@@ -90,12 +90,13 @@ class LogStoreContract(Base):
             def reopen(self, store):
                 return MyLogStore(store.path, node_id=self.node_id)
 
-    With ``SynchronousTestCase`` the store must complete every call at once.
+    With ``SynchronousTestCase`` the store must complete every call at once. For a store that is not persistent, set
+    ``durable = False``, which skips the tests that reopen the store.
 
     **Passing does not show that a write is durable when it completes**, because these tests close a store before they
-    reopen it. That test is skipped unless you define :meth:`crash`. Killing a real node shows that writes leave the
-    process, but only a power failure shows that they are synced. The lock is tested only within one process. A skipped
-    test says what was not tested; pytest shows that with ``-rs``.
+    reopen it. The test of a power failure is skipped, with the message ``NOT TESTED``, unless you define :meth:`crash`.
+    Killing a real node shows that writes leave the process, but only a power failure shows that they are synced. The
+    lock is tested only within one process. A skipped test says what was not tested; pytest shows that with ``-rs``.
     """
 
     durable = True

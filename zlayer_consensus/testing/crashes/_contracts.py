@@ -51,7 +51,17 @@ class LogStoreCrashContract(_Crashes):
             def make_log(self, files, executor):
                 return MyLogStore("/log", node_id=1, file_system=files, executor=executor)
 
-    The store creates its own directory; the parent exists. Configure small files, so that more cases occur.
+    The store must access its files through ``IFileSystem``, and run blocking work on an ``IExecutor``. It creates its
+    own directory, whose parent exists. Configure small files, so that more cases occur. In the repository,
+    ``tests/kits/storage/rewriting_log_store.py`` is a short log store that passes these tests.
+
+    The store must open in every state that a power failure can leave. It must then contain every acknowledged write,
+    and no entry that was truncated. It may also contain a prefix of the unacknowledged writes, without gaps. Whatever
+    data the store reports after opening must survive another power failure.
+
+    :class:`StateMachineStoreCrashContract` tests a snapshot store in the same way, which you create in
+    ``make_machine_store(files, executor)``. :class:`NodeCrashContract` checks that the log store and the snapshot store
+    are consistent after a power failure.
     """
 
     def make_log(self, files: SimulatedFileSystem, executor: IExecutor) -> ILogStore:

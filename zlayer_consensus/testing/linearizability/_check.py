@@ -82,8 +82,39 @@ def check(
 ) -> Verdict:
     """Check whether a history is linearizable.
 
-    Each key is checked by itself. If the operations have log indexes, their order is tried first. If it does not
-    explain the results, all orders are searched.
+    .. code-block:: python
+
+       from zlayer_consensus.testing.linearizability import CasRegister, History, check
+
+       history = History()
+
+       # Before the request is sent ...
+       handle = history.invoke("client 1", "write", "x", 1, 0.0)
+       # ... and after the reply came.
+       history.ok(handle, None, 2.0)
+
+       handle = history.invoke("client 2", "read", "x", None, 3.0)
+       history.ok(handle, 1, 4.0)
+
+       verdict = check(history, CasRegister())
+       assert verdict.linearizable, verdict.text()
+
+    :class:`History` says which clock to use, and when an operation counts as ``ok``, ``fail`` or ``unknown``. For a
+    meaningful verdict, also follow these rules:
+
+    - Give every write a different value. Equal values hide errors, and make the check slower.
+    - Start with no data in the system, or make its data the initial state of the :class:`Model`, here ``CasRegister``.
+    - Use a few hundred operations for each key, here ``"x"``. Only a few of them should run at the same time, or have
+      an unknown outcome.
+    - Check that enough operations have succeeded, because even an empty history is linearizable.
+
+    The checker examines each key by itself, and does not support operations on several keys. Check such a workload as
+    if it used a single key, whose value holds all the real keys and their values.
+
+    If the operations have log indexes, the checker first tries the order of the indexes. If this order does not explain
+    the results, the checker searches all orders, which can take exponential time. If the search reaches ``budget`` or
+    ``max_states``, the outcome is :attr:`Outcome.UNKNOWN`, which is neither a pass nor a violation. Treat this outcome
+    as a failed test, and raise the limits or use fewer operations for each key.
 
     :param budget: the maximum number of search steps for each key. A million steps take about a second.
     :param max_states: intermediate results to keep for each key. A million need about 150 MB of memory.

@@ -61,10 +61,25 @@ class Conflict:
 
 
 class Model:
-    """The behaviour of one key. Your own model has to define :attr:`initial` and :meth:`step`.
+    """Describes how one key behaves when operations come one after the other.
 
-    The other methods let the checker skip irrelevant operations: unknown writes that nobody saw, and those that do not
-    belong to a counterexample. Their defaults are always correct, and skip nothing.
+    Your own model has to define :attr:`initial` and :meth:`step`, and to list its read-only operations in
+    :attr:`reads`. States, arguments and results must be immutable and hashable. This is a model of a counter:
+
+    .. code-block:: python
+
+       from zlayer_consensus.testing.linearizability import Model, Operation
+
+       class Counter(Model):
+           initial = 0
+
+           def step(self, state: int, operation: Operation) -> int | None:
+               if operation.function == "add":
+                   return state + operation.argument
+               return state if operation.result == state else None
+
+    The other methods let the checker skip irrelevant operations: unknown writes that nobody saw, and operations that do
+    not belong to a counterexample. The defaults of these methods are always correct, and skip nothing.
     """
 
     reads: frozenset[str] = frozenset({"read", "get"})
