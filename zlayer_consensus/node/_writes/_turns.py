@@ -1,12 +1,12 @@
 """Keeps the backlog of one caller from delaying all others at the leader.
 
 Nothing can overtake an entry in the log. So the leader appends only about as many entries as it applies in a short
-time, which is the *window*. Further proposals wait here, and their sessions take turns. Those without a session count
-as one session. The order within a session never changes.
+time, which is the *window*. Further proposals wait here, and the leader takes them round-robin by session. Proposals
+without a session count as one session. The order within a session never changes.
 
-Every second place goes to the oldest proposal instead. A node has one session for all its callers, so by turns alone,
-a hundred clients with one call each would leave it a hundredth. This way, no proposal waits more than about twice as
-long as in the order of arrival.
+The leader alternates between this round-robin and the oldest waiting proposal. A node has one session for all its
+callers, so with the round-robin alone, a hundred clients with one call each would leave the node a hundredth of the
+entries. With the alternation, no proposal waits more than about twice as long as in the order of arrival.
 """
 
 from __future__ import annotations
