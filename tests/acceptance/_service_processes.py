@@ -19,9 +19,10 @@ AGENTS = ("agent-1", "agent-2")
 _NODE = "from services import application, zc; zc.run_from_environment(application)"
 _AGENT = """
 import asyncio, sys, services
+from zlayer_consensus.errors import WrongCluster
 try:
     asyncio.run(services.main(float(sys.argv[1])))
-except* services.zc.WrongCluster:
+except* WrongCluster:
     print("WrongCluster")
 """
 

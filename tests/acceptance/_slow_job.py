@@ -60,6 +60,7 @@ def main(path: Path) -> None:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             path.with_suffix(".overlap").touch()
+        fcntl.flock(file, fcntl.LOCK_SH)  # shared, so that a run which has overlapped holds it, too
 
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         child = os.fork()
