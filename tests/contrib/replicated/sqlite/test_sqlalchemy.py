@@ -150,6 +150,32 @@ class SessionTests(SynchronousTestCase):
         self.command(run)
         self.assert_names("abc")
 
+    def test_rollback_undoes_what_follows_a_failed_flush(self) -> None:
+        def run(shop: Shop, session: orm.Session) -> None:
+            session.add(Item(name="a"))
+            self.assertRaises(exc.IntegrityError, session.flush)
+            shop.timers.set(Shop.add("x"), after=1)
+            shop.db.execute("DELETE FROM item")
+            session.rollback()
+            shop.add("b")
+
+        self.cluster.propose(Shop.add("a"))
+        self.command(run)
+        self.assert_names("ab")
+
+    def test_commit_and_rollback_work_after_the_transaction_itself_was_committed(self) -> None:
+        def run(ending: Any, shop: Shop, session: Any) -> None:
+            session.get_transaction().commit()
+            shop.db.execute("DELETE FROM item")
+            ending(session)
+            session.rollback()
+
+        self.cluster.propose(Shop.add("a"))
+        self.command(partial(run, bool))
+        self.assert_names("a")
+        self.command(partial(run, lambda session: session.commit()))
+        self.assert_names("")
+
     def test_savepoint_undoes_a_timer_that_precedes_its_first_statement(self) -> None:
         def run(shop: Shop, session: orm.Session) -> None:
             shop.add("a")
@@ -186,8 +212,18 @@ class SessionTests(SynchronousTestCase):
     def test_session_cannot_be_begun_closed_or_joined_by_another(self) -> None:
         self.assert_fails("a transaction already", lambda _, session: session.begin())
         self.assert_fails("do not close it", lambda _, session: session.close())
+        self.assert_fails("do not close it", lambda _, session: session.reset())
         self.assert_fails("only one connection", lambda _, session: session.get_bind().engine.connect())
         self.assert_fails("only one session", lambda _, session: orm.sessionmaker(session.get_bind())().get(Item, 1))
+
+    def test_program_can_close_all_its_sessions_after_a_call(self) -> None:
+        ended = self.command(lambda _, session: session)
+        item = Item(name="a")
+        own = orm.Session()
+        own.add(item)
+        orm.close_all_sessions()
+        self.assertNotIn(item, own)
+        self.assertRaises(exc.InvalidRequestError, ended.add, item)
 
     def test_wrapped_errors_are_refusals_without_the_parameters(self) -> None:
         self.cluster.propose(Shop.add("secret"))

@@ -40,6 +40,7 @@ class _Connection:
         self._is_late = db._has_written or has_stored_calls
         """Whether the call has changed something that precedes the savepoint, and is not committed."""
         self.has_undone_a_part = False
+        self.rollbacks = 0
         self.cursors: set[_Cursor] = set()
         self.control(f"SAVEPOINT {_SAVEPOINT}")
 
@@ -57,6 +58,7 @@ class _Connection:
             self.control(f"SAVEPOINT {_SAVEPOINT}")
 
     def rollback(self) -> None:
+        self.rollbacks += 1
         self.has_undone_a_part |= self._is_late
         self.control(f"ROLLBACK TO {_SAVEPOINT}")
 
@@ -184,19 +186,28 @@ class CallSession(Session):
 
     def commit(self) -> None:
         """Flush, and protect all that the call has done so far from :meth:`rollback`."""
+        self.connection()  # without a transaction, SQLAlchemy would commit nothing
         super().commit()
         self.connection()
 
     def rollback(self) -> None:
         """Undo all that the call has done since it began, or last committed."""
+        before = self._raw.rollbacks
         super().rollback()
+        if self._raw.rollbacks == before:  # as after a failed flush, SQLAlchemy knows of nothing to undo
+            self._raw.rollback()
         self.connection()
 
-    def close(self) -> NoReturn:
+    def _refuse_closing(self) -> NoReturn:
         """Refuse: either answer to whether that keeps the changes would surprise somebody."""
-        raise TypeError("db.session ends with its call: do not close it, or use it in a with statement")
+        raise TypeError("db.session ends with its call: do not close it, reset it, or use it in a with statement")
 
-    __enter__ = close
+    __enter__ = reset = _refuse_closing
+
+    def close(self) -> None:
+        """Refuse until the call has ended. ``close_all_sessions()`` also reaches the sessions of earlier calls."""
+        if not self._raw.has_ended:
+            self._refuse_closing()
 
     def has_changes(self) -> bool:
         """Return whether a flush may write."""
