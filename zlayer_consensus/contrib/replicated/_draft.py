@@ -265,6 +265,7 @@ class Draft:
         self._reschedule(calls)
 
         def on_new_cluster(instance: Any, db: object) -> None:
+            calls.start(calls.changed)  # the schedules are no writes of the method
             running = Running(instance, context, calls, db, self._workspace.watch)
             check_has_run("on_new_cluster", definition.call(running, instance.on_new_cluster))
             calls.check()

@@ -17,6 +17,7 @@ from tests.contrib.kits.storage.sqlite import (
     migration_of,
     opened,
 )
+from zlayer_consensus.contrib import replicated
 from zlayer_consensus.contrib.replicated.sqlite import Database, ReplicatedDatabase
 from zlayer_consensus.testing._contracts._state_machine import restore_snapshot
 
@@ -69,6 +70,23 @@ class MigrationTests(MachineTestCase):
         self.deploy(Resetting, flag="ALTER TABLE t ADD is_temporary; UPDATE t SET is_temporary = id = 1")
         self.migrate(b"another cluster")
         self.assertEqual(self.select("SELECT * FROM child"), [(2,)])
+
+    def test_on_new_cluster_can_roll_its_session_back_in_a_class_with_a_schedule(self) -> None:
+        class Resetting(Scripted):
+            @replicated.command(every=60)
+            def tick(self) -> None:
+                pass
+
+            def on_new_cluster(self) -> None:
+                session = self.db.session
+                self.db.execute("DELETE FROM t")
+                session.rollback()
+
+        self.apply("INSERT INTO t (id) VALUES (1)")
+        self.deploy(Resetting)
+        self.migrate(b"another cluster")
+        self.assertEqual(self.select("SELECT id FROM t"), [(1,)])
+        self.assertEqual([queue.method for queue in self.machine.records.queues], ["tick"])
 
     def test_savepoint_of_one_migration_is_unknown_to_the_next(self) -> None:
         self.deploy(first="SAVEPOINT s; INSERT INTO t VALUES (1, 1)", second="ROLLBACK TO s")
