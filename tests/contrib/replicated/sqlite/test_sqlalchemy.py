@@ -225,6 +225,16 @@ class SessionTests(SynchronousTestCase):
         self.assertNotIn(item, own)
         self.assertRaises(exc.InvalidRequestError, ended.add, item)
 
+    def test_statement_of_sqlalchemy_in_db_execute_is_sent_to_the_session(self) -> None:
+        def run(arguments: tuple[Any, ...], shop: Shop) -> None:
+            shop.db.execute(*arguments)
+
+        for arguments in (sa.select(Item),), (sa.text("SELECT :a"), {"a": 1}):
+            function = numbered(partial(run, arguments))
+            for send, call in (self.cluster.propose, Shop.change), (self.cluster.query, Shop.look):
+                self.assertIn("db.session.execute", str(self.assertRaises(CallFailed, send, call(function))))
+        self.flushLoggedErrors()
+
     def test_wrapped_errors_are_refusals_without_the_parameters(self) -> None:
         self.cluster.propose(Shop.add("secret"))
         for reason, function in (
