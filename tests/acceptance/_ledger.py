@@ -1,4 +1,4 @@
-"""A list of items as a state machine, also with a migration or with checkpoints, and a client for it.
+"""A list of items as a state machine, also with a migration, checkpoints or leases, and a client for it.
 
 Several versions of the package run a copy of this file and of the modules ``_ledger_*``, so it imports nothing else
 from ``tests``.
@@ -16,11 +16,12 @@ import zlayer_consensus as zc
 from zlayer_consensus import blocking
 
 if TYPE_CHECKING or __package__:
-    from . import _ledger_database, _ledger_machine
+    from . import _ledger_database, _ledger_leases, _ledger_machine
     from ._ledger_client import keep_calling
     from ._ledger_models import Entry
 else:  # this is the copy
     import _ledger_database
+    import _ledger_leases
     import _ledger_machine
     from _ledger_client import keep_calling
     from _ledger_models import Entry
@@ -38,7 +39,8 @@ else:
 machine = _ledger_machine.application
 migration = _ledger_migration.application
 checkpoints = _ledger_database.application
-KINDS = {"machine": "ledger:machine", "migration": "ledger:migration", "checkpoints": "ledger:checkpoints"}
+leases = _ledger_leases.application
+KINDS = {kind: f"ledger:{kind}" for kind in ("machine", "migration", "checkpoints", "leases")}
 
 
 class Ledger:
@@ -47,7 +49,7 @@ class Ledger:
     def __init__(self, kind: str, addresses: list[str], discover: bool = True) -> None:
         self._module: Any = _ledger_migration if kind == "migration" else _ledger_machine
         self.client: Any = blocking.ApplicationClient(
-            self._module.application,
+            leases if kind == "leases" else self._module.application,
             addresses,
             token=os.environ["ZCONSENSUS_TOKEN"],
             discover=discover,

@@ -48,7 +48,7 @@ class Book:
     FORBIDDEN_ENDINGS: ClassVar = ["!"]
 
 
-def _apply(book: Book, command: Append, context: object) -> Receipt:
+def apply(book: Book, command: Append, context: object) -> Receipt:
     item = command.entry.item
     if item[-1] in book.FORBIDDEN_ENDINGS:
         raise Forbidden(item)
@@ -57,7 +57,7 @@ def _apply(book: Book, command: Append, context: object) -> Receipt:
 
 
 application: zc.Application[Any, Any, Any] = zc.Application(
-    lambda: zc.FunctionStateMachine(Book(), _apply),
+    lambda: zc.FunctionStateMachine(Book(), apply),
     name="machine",
     types=zc.declare_raft_types(
         Append,

@@ -30,6 +30,7 @@ from zlayer_consensus.errors import ExitCode
 from . import _ledger
 from ._harness import WAIT_TIMEOUT, Harness, run_scenario
 from ._monitor import Violation
+from ._rival_workers import RivalWorkers
 
 CURRENT = ROOT
 # A member that restarts has often missed enough to need a snapshot.
@@ -84,6 +85,7 @@ class Upgrade:
         self.module = Path(self.cluster.directory, "ledger.py")
         self.clients: dict[Path, subprocess.Popen[bytes]] = {}
         """By the file with their output."""
+        self.workers: RivalWorkers | None = None
 
     async def run(self) -> None:
         shutil.copy(self.ledger.__file__, self.module)
@@ -93,7 +95,14 @@ class Upgrade:
         await self.harness.start()
         self.start_client("former", self.former)
         self.start_client("current", CURRENT)
+        if self.kind == "leases":
+            self.workers = RivalWorkers(self.harness, {"former": self.former, "current": CURRENT}, self.spawn)
+            await self.workers.start(self.addresses)
+
         await self.roll_forth_and_back()
+
+        if self.workers:
+            self.workers.stop()
         for client in self.clients.values():
             client.kill()
             client.wait()
@@ -225,6 +234,8 @@ class Upgrade:
             await self.wait_for_clients()
         else:
             await self.serve_clients_by(leader)
+        if self.workers:
+            await self.workers.move_job()
         leading = await self.harness.leader()
         expected = (self.level, self.version) if has_risen else (self.former_level, 1)
         while has_risen and _levels_in(await self.harness.monitor.status(leading)) != expected:
