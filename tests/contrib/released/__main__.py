@@ -8,9 +8,12 @@ from typing import Any
 
 from twisted.internet.defer import CancelledError, gatherResults
 from twisted.internet.task import deferLater, react
+from twisted.internet.threads import deferToThread
 
 from tests.kits.network.relay import Relay
 from tests.kits.real_nodes.own_user import OPEN_TO_PEERS
+from tests.kits.recordings.cases import unpack
+from tests.kits.recordings.isolated import isolated
 from tests.kits.recordings.recorder import CONFIG, new_release, pack, write_case, write_members, write_requests
 from tests.kits.recordings.requests import ADMINISTRATION, Requests
 from tests.kits.system import free_ports
@@ -18,7 +21,7 @@ from zlayer_consensus import Application, InitialMember, node_service
 from zlayer_consensus.contrib import kv
 from zlayer_consensus.network._endpoints import ENDPOINTS
 
-from ._cases import CASES, RELEASES, Add, LaterShelves, Shelves
+from ._cases import CASES, RELEASES, STOPPED, Add, LaterShelves, Shelves
 
 
 async def _watch(client: kv.KeyValueClient, start_revision: int) -> None:
@@ -82,6 +85,18 @@ async def _write_deploy(reactor: Any, out: Path, work: Path) -> Relay:
     return relay
 
 
+def _write_orderly_stop(out: Path) -> None:
+    """Start a node on the recorded database with FTS5, and record the directory that its stop leaves. This blocks."""
+    case = CASES["search"]
+    with TemporaryDirectory() as work:
+        directory = unpack(out / "search", Path(work))
+        with isolated(case.application, directory) as address:
+            case.contents_at(address)  # waits for the node
+        if not (directory / "work" / "kept").exists():
+            raise RuntimeError("the node has not kept its database at its stop")
+        pack(directory, out / STOPPED)
+
+
 async def main(reactor: Any) -> None:
     """Write the data, unless this version has some."""
     relays = {}
@@ -89,6 +104,7 @@ async def main(reactor: Any) -> None:
         for name, case in CASES.items():
             with TemporaryDirectory() as work:
                 relays[name] = await write_case(reactor, name, case, out, Path(work))
+        await deferToThread(_write_orderly_stop, out)
         await write_requests(reactor, "kv", CASES["kv"], _REQUESTS | ADMINISTRATION, out)
         with TemporaryDirectory() as work:
             deploy = await _write_deploy(reactor, out, Path(work))

@@ -19,6 +19,8 @@ from zlayer_consensus.contrib.kv._commands import encode
 from zlayer_consensus.contrib.replicated.sqlite import ReplicatedDatabase
 
 RELEASES = Path(__file__).parent
+STOPPED = "search-stopped"
+"""The folder with the directory of a database after an orderly stop, which keeps ``work``."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +126,24 @@ class Warehouse(ReplicatedDatabase, refusals=Negative):
         return {row[0]: row[1] for row in self.db.execute("SELECT item, sum(count) FROM stock GROUP BY item")}
 
 
+_SEARCH = """
+    CREATE VIRTUAL TABLE search USING fts5(item, count UNINDEXED, tokenize = porter, prefix = 2);
+    CREATE TRIGGER added AFTER INSERT ON stock BEGIN INSERT INTO search VALUES (new.item, new.count); END;
+    CREATE TRIGGER deleted AFTER DELETE ON stock BEGIN DELETE FROM search WHERE item = old.item; END;
+"""
+
+
+class Catalogue(Warehouse):
+    """A database with a table of FTS5, which triggers fill. It finds its contents through the index of that table."""
+
+    migrations = MappingProxyType({"search": _SEARCH})
+
+    @replicated.query
+    def counts(self) -> dict[str, int]:
+        items = [item for (item,) in self.db.execute("SELECT DISTINCT item FROM stock")]
+        return {item: self.db.execute("SELECT sum(count) FROM search(?)", [item]).fetchone()[0] for item in items}
+
+
 class SqlStock(ReplicatedDatabase, name="stock"):
     """Takes over the database of a ``SqliteStateMachine``, which versions 0.1.0 and 0.2.0 had."""
 
@@ -195,6 +215,7 @@ CASES = {
     ),
     "class": _case_of(Shelves),
     "database": _case_of(Warehouse),
+    "search": _case_of(Catalogue),
 }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
 from base64 import b64encode
 from dataclasses import dataclass
@@ -15,6 +16,8 @@ from zlayer_consensus import blocking
 from zlayer_consensus.client import ApplicationClient
 
 TIMEOUT = 60.0
+EXACT_TIME = "ZCONSENSUS.mtime_ns"
+"""The header with a file's time of change, which ``tarfile`` rounds. A node distrusts kept files with another time."""
 
 
 @dataclass(frozen=True)
@@ -78,4 +81,8 @@ def unpack(case: Path, root: Path, name: str = "data") -> Path:
     with tarfile.open(case / f"{name}.tar.xz") as archive:
         archive.extraction_filter = getattr(tarfile, "data_filter", None)  # it is new in Python 3.11.4
         archive.extractall(root / case.name)
+        for member in archive:
+            if EXACT_TIME in member.pax_headers:  # recordings before 0.14 lack it
+                changed = int(member.pax_headers[EXACT_TIME])
+                os.utime(root / case.name / member.name, ns=(changed, changed))
     return root / case.name / "data"

@@ -25,7 +25,7 @@ from zlayer_consensus.network._codec import decode_reply, decode_request
 from zlayer_consensus.network._endpoints import request_limits
 from zlayer_consensus.network._stream import _frames as frames
 
-from .cases import Case, as_text, fields_of, unpack
+from .cases import EXACT_TIME, Case, as_text, fields_of, unpack
 from .requests import HEAD_END, Requests, http_messages, record_requests
 
 CONFIG = ConsensusConfig(election_timeout_min_ms=2000, election_timeout_max_ms=3000, digest_interval=0.5)
@@ -91,16 +91,19 @@ def _take_batches(relay: Relay) -> list[dict[str, str]]:
     return batches
 
 
-def _without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
-    member.uid = member.gid = 0
-    member.uname = member.gname = ""
-    return member
-
-
 def pack(directory: Path, case: Path) -> None:
+    """Write a data directory into a new folder, without the files' owner, and with their exact times of change."""
+
+    def describe(member: tarfile.TarInfo) -> tarfile.TarInfo:
+        member.uid = member.gid = 0
+        member.uname = member.gname = ""
+        path = directory / Path(member.name).relative_to("data")
+        member.pax_headers = {EXACT_TIME: str(path.stat().st_mtime_ns)}
+        return member
+
     case.mkdir()
     with tarfile.open(case / "data.tar.xz", "w:xz") as archive:
-        archive.add(directory, "data", filter=_without_owner)
+        archive.add(directory, "data", filter=describe)
 
 
 async def write_case(reactor: Any, name: str, case: Case, out: Path, work: Path) -> list[Relay]:
