@@ -10,10 +10,11 @@ from twisted.internet.defer import Deferred
 import zlayer_consensus as zc
 from tests.contrib.kits.simulated_nodes.classes import ClassTestCase
 from tests.contrib.kits.storage.sqlite import Scripted, database_class
-from tests.kits.simulated_nodes.node_cluster import problems_of
+from tests.kits.simulated_nodes.node_cluster import parts, problems_of
 from tests.kits.simulated_nodes.slow_states import slowly
 from zlayer_consensus.contrib import replicated
 from zlayer_consensus.node._snapshots import _policy
+from zlayer_consensus.node._state import _disk_space
 
 LARGE = 400_000
 
@@ -93,6 +94,20 @@ class DiskWarningTests(ClassTestCase):
         self.cluster.disks[1].capacity = (self.cluster.disks[1].capacity or 0) - LARGE
         self.cluster.run(2.0)
         self.assertEqual(problems_of(node, "disk_low"), {})
+
+    def log_limit(self, kind: Any, spare: float) -> float:
+        """Return after how much log a snapshot is due, as a multiple of the state."""
+        self.patch(_disk_space, "_DEFAULT_LOG_BYTES", LARGE // 10)
+        return round(parts(self.start_with(kind, spare)).space.log_due / LARGE, 1)
+
+    def test_log_of_a_database_grows_to_its_size_on_a_large_disk(self) -> None:
+        self.assertAlmostEqual(self.log_limit(self.database(), 20), 1, delta=0.11)
+
+    def test_log_of_a_database_does_not_grow_into_the_space_whose_lack_is_a_problem(self) -> None:
+        self.assertEqual(self.log_limit(self.database(), 2.9), 0.1)
+
+    def test_log_of_a_state_in_memory_does_not_grow(self) -> None:
+        self.assertEqual(self.log_limit(Blob, 20), 0.1)
 
     def test_state_in_memory_needs_no_room_for_a_copy(self) -> None:
         self.assertEqual(problems_of(self.start_with(Blob, 1.0), "disk_low"), {})

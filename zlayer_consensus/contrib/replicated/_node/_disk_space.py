@@ -10,6 +10,9 @@ from ....status import Status
 
 _SNAPSHOT_FACTOR = 2.25
 """A snapshot of a database takes twice its size: for a temporary copy, and for itself. The rest is for growth."""
+SPARE_SNAPSHOTS = 3
+"""See ``CommandProcessor.spare_snapshots``. A disk of seven times the database has about that much to spare, and heavy
+writes during a snapshot need all of it. It also exceeds the factor above, so that a long log causes no alarm."""
 
 
 def find_lack_of_space(parts: ProcessorParts, status: Status) -> Iterator[DetectedProblem]:
