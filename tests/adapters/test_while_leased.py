@@ -248,6 +248,28 @@ def test_work_runs_processes_and_a_cancellation_waits_for_their_end(tmp_path: Pa
 
 
 @pytest.mark.slow
+def test_work_that_retries_a_stopped_job_and_misses_its_cancellation_starts_again(tmp_path: Path) -> None:
+    """A ``TaskGroup`` that has failed swallows a cancellation, and blocking work gets none."""
+
+    def work(lease: blocking.Lease) -> str:
+        leases.append(lease)
+        if len(leases) > 1:
+            return "done"
+        for _ in range(3):
+            try:
+                blocking.run_process(lease, ["/bin/sh", "-c", "kill $PPID; sleep 180"])
+            except (zc.OutcomeUnknown, zc.TemporaryError) as error:
+                caught.append(type(error))
+        return "stuck"
+
+    leases: list[blocking.Lease] = []
+    caught: list[type] = []
+    with blocking.Node(1, {1: f"127.0.0.1:{free_ports(1)[0]}"}, tmp_path / "data", CLAIMS) as node:
+        assert blocking.while_leased(node, work, ttl=60) == "done"
+    assert caught == [zc.OutcomeUnknown]
+
+
+@pytest.mark.slow
 def test_timeout_stops_the_job_and_the_work_can_record_that(tmp_path: Path) -> None:
     def work(lease: blocking.Lease) -> bool:
         assert blocking.run_process(lease, ["true"], timeout=60) == 0

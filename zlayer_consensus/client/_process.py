@@ -59,6 +59,7 @@ def run_process(
     **The exit code** is that of the job's first process. When that process has exited, the others get five seconds to
     end, whatever ``grace`` is; daemons are not waited for. The watchdog then stops what is left, which logs a warning,
     and does not change the exit code. So a script has to ``wait``, also for a slow filter in bash's ``>(...)``.
+    ``setsid PROGRAM`` as the first process makes a daemon, and exits with 0 at once; write ``setsid --wait PROGRAM``.
 
     If another program ends the job with a signal, the job has finished. The exit code is then the negative number of
     the signal, and the other processes are stopped at once. A job that the watchdog has stopped has no exit code, even
@@ -80,6 +81,7 @@ def run_process(
         then lost, so its other jobs are stopped, and the work starts again even if it catches the error.
     :raises TemporaryError: if no watchdog can start, as when a deploy has removed this Python, or if the system is
         short of tasks, memory or descriptors. The lease is then lost, too.
+    :raises DomainError: ``lease_ended``, for each further job after one of these two errors has lost the lease.
     :raises ValueError: if an argument has a NUL, or a name in ``env`` is empty or has ``=``.
     :raises RuntimeError: outside the reactor's thread, or in a frozen executable. Also under the clock of a test;
         ``while_leased`` then ends with this error, even if the work catches it.
@@ -96,6 +98,8 @@ def run_process(
         raise RuntimeError("call run_process in the thread of the reactor; with asyncio, use aio.run_process")
     if getattr(sys, "frozen", False):
         raise RuntimeError("run_process needs a Python interpreter, but sys.executable is this program")
+    if (refusal := lease.refuse_job()) is not None:
+        return refusal
 
     job = _Job(lease, reactor, os.fspath(args[0]), None if cwd is None else os.fspath(cwd), grace)
     try:
