@@ -4,6 +4,7 @@ import asyncio
 import logging
 import signal
 import time
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -14,7 +15,7 @@ from zlayer_consensus import aio
 @dataclass(frozen=True)
 class Deploy(zc.Command[None]):
     name: str
-    args: tuple[str, ...]  # none, to stop the service
+    args: tuple[str, ...]  # empty, to stop the service
 
 
 @dataclass(frozen=True)
@@ -23,7 +24,7 @@ class Join(zc.Command[None]):
 
 
 @dataclass(frozen=True)
-class Assigned(zc.Query[set[Deploy]]):
+class Assigned(zc.Query[set[Deploy]]):  # so each field of Deploy has to be hashable
     lease: zc.LeaseId
 
 
@@ -60,21 +61,26 @@ async def keep_running(lease, service, delay=0.5):
         except (OSError, ValueError) as error:  # it cannot be started
             outcome = error
         delay = 1 if time.monotonic() - started > 60 else min(2 * delay, 60)
-        logging.warning("%s has ended with %r, and starts again in %g s", service.name, outcome, delay)
+        logging.warning("%s has ended with %s, and starts again in %g s", service.name, outcome, delay)
         await asyncio.sleep(delay)
 
 
 async def run_agent(client, overrun=0):
+    locks = defaultdict(asyncio.Lock)
+
+    async def run_service(lease, service):
+        async with locks[service.name]:  # waits until the service's old program has ended
+            await keep_running(lease, service)
+
     async def work(lease):
         await client.propose(Join(lease.id))
         tasks = {}
         async with asyncio.TaskGroup() as group:
             async for wanted in client.watch(Assigned(lease.id)):
-                if outdated := [tasks.pop(each) for each in tasks.keys() - wanted]:
-                    for task in outdated:
-                        task.cancel()
-                    await asyncio.wait(outdated)
-                tasks |= {each: group.create_task(keep_running(lease, each)) for each in wanted - tasks.keys()}
+                for outdated in tasks.keys() - wanted:
+                    tasks.pop(outdated).cancel()
+                for new in wanted - tasks.keys():
+                    tasks[new] = group.create_task(run_service(lease, new))
 
     await aio.while_leased(client, work, ttl=15, overrun=overrun)
 

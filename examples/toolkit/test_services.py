@@ -13,7 +13,7 @@ from zlayer_consensus.testing import Cluster
     ("fault", "overrun", "copies"), [("outage", 0, 0), ("outage", 60, 1), ("cut off", 0, 1), ("cut off", 60, 2)]
 )
 def test_copies_of_a_service_during_a_fault(monkeypatch, fault, overrun, copies):
-    running = []
+    agents, running = [], []
 
     async def run_process(lease, args, grace):
         running.append(args[0])
@@ -25,12 +25,13 @@ def test_copies_of_a_service_during_a_fault(monkeypatch, fault, overrun, copies)
     async def running_after(seconds):
         end = cluster.clock.seconds() + seconds
         while cluster.clock.seconds() < end:  # the agents let the time pass while they wait
+            assert not any(agent.done() for agent in agents), agents
             await asyncio.sleep(0)
         return running
 
     async def scenario():
         first, second = cluster.aio_client(), cluster.aio_client()
-        agents = [asyncio.create_task(run_agent(first, overrun))]
+        agents.append(asyncio.create_task(run_agent(first, overrun)))
         for version in ("v1", "v2"):
             await first.propose(Deploy("web", (version,)))
             assert await running_after(1) == [version]
