@@ -18,7 +18,7 @@ from ._tracker_model import TeamModel, compare
 _TEAMS = 4
 _PAUSE = 0.05
 """Seconds between two commands of a writer."""
-_STARTS = re.compile(r"(resumes) from its checkpoint|(rebuilds) its state")
+_STARTS = re.compile(r"node \d+ (resumes|rebuilds) ")
 
 
 class TrackerScenario(UnderLoad):
@@ -77,19 +77,21 @@ class TrackerScenario(UnderLoad):
 
         :param allowed: ``resumes``, ``rebuilds``, or both.
         """
-        logs = {node_id: Path(self._cluster.nodes[node_id].log_path) for node_id in nodes}
-        sizes = {node_id: log.stat().st_size for node_id, log in logs.items()}
-
-        def start_of(node_id: int) -> re.Match[str] | None:
-            return _STARTS.search(logs[node_id].read_bytes()[sizes[node_id] :].decode())
-
+        earlier = {node_id: len(self._starts(node_id)) for node_id in nodes}
         self._harness.restart(nodes)
         await self._cluster.wait_ready(nodes, WAIT_TIMEOUT)
-        await self._harness.until(lambda: all(map(start_of, nodes)), "each node to log how it has started")
         for node_id in nodes:
-            how = "".join(start_of(node_id).groups(""))
-            if how not in allowed:
-                raise ClusterFailed(f"node {node_id} {how} its database; see {logs[node_id]}")
+            await self._check_start(node_id, earlier[node_id], *allowed)
+
+    def _starts(self, node_id: int) -> list[str]:
+        """Return how a node has got its database at each restart so far."""
+        return _STARTS.findall(Path(self._cluster.nodes[node_id].log_path).read_text("utf-8", "replace"))
+
+    async def _check_start(self, node_id: int, earlier: int, *allowed: str) -> None:
+        await self._harness.until(lambda: len(self._starts(node_id)) > earlier, f"node {node_id} to log its start")
+        how = self._starts(node_id)[earlier]
+        if how not in allowed:
+            raise ClusterFailed(f"node {node_id} {how} its database; see {self._cluster.nodes[node_id].log_path}")
 
     def _data(self, node_id: int) -> Path:
         return Path(self._cluster.nodes[node_id].directory, "data")

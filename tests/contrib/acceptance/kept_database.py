@@ -19,6 +19,7 @@ from tests.acceptance._harness import WAIT_TIMEOUT, Harness, run_scenario
 from tests.acceptance._loop_disks import LoopDisks, fill
 from tests.kits.real_nodes.forked_cluster import ForkedCluster
 from tests.kits.system import ClusterFailed
+from zlayer_consensus.errors import ExitCode
 
 from ._tracked import TrackerScenario
 
@@ -126,11 +127,25 @@ class KeptDatabase(TrackerScenario):
         await self._start_again([_CRAMPED], "rebuilds")
 
     async def _fill_before_start(self) -> None:
-        await self._harness.stop([_CRAMPED])
+        """The node resumes. It may then refuse further entries in time, or stop because it cannot apply one."""
+        harness = self._harness
+        node = self._cluster.nodes[_CRAMPED]
+        await harness.stop([_CRAMPED])
         ballast = self._data(_CRAMPED) / _BALLAST
         fill(ballast)
-        await self._start_again([_CRAMPED], "resumes")
+
+        starts = self._starts(_CRAMPED)
+        harness.restart([_CRAMPED])
+        harness.expect_exit(_CRAMPED)
+        await self._check_start(_CRAMPED, len(starts), "resumes")
+        await self._progress()
+
+        if node.running:
+            harness.kill([_CRAMPED])
+        if await harness.wait_for_exit(_CRAMPED) not in (-signal.SIGKILL, ExitCode.DISK_FAILED):
+            raise ClusterFailed(f"node {_CRAMPED} has exited on its full disk: {node.last_log_line()}")
         ballast.unlink()
+        await self._start_again([_CRAMPED], "rebuilds")
 
 
 def main() -> int:
