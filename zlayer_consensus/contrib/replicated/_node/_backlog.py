@@ -33,7 +33,8 @@ class CommandBacklog(Backlog[Proposal]):
         self.of_tasks: deque[Proposal] = deque()
         """The commands of tasks, until their turn."""
         self.task_seconds = 0.0
-        """What those in the last batch have taken. From the next batch on, they rest for as long."""
+        """What those in the last batch have taken. From the next batch on, they rest for as long, but at most for
+        ``method_timeout``, since the machine may have been suspended."""
         self._tasks_rest_until = 0.0
         self.slow_methods: dict[str, float] = {}
         """The seconds of a method's longest call in its last batch, if that has taken longer than a further batch."""
@@ -65,7 +66,7 @@ class CommandBacklog(Backlog[Proposal]):
     def admit_tasks(self, now: float, most: int) -> int:
         """Before a batch, move commands of tasks to the front of the queue if it is their turn; return how many."""
         if self.task_seconds:
-            self._tasks_rest_until = now + self.task_seconds
+            self._tasks_rest_until = now + min(self.task_seconds, self._config.method_timeout)
             self.task_seconds = 0.0
         if not self.of_tasks or (self.queue and now < self._tasks_rest_until):
             return 0
