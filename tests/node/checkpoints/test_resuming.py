@@ -342,7 +342,7 @@ class VersionTests(KeptTestCase):
 
         self.wait(1.1)
         self.restart()
-        self.assert_rebuilt("no snapshot since the version rose", "a version 2")
+        self.assert_rebuilt("no snapshot since the version switch", "a version 2")
         self.cluster.result(self.node.snapshot())
         self.restart()
         self.assert_resumed("a version 2")

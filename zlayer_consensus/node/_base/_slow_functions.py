@@ -59,7 +59,7 @@ class SlowFunctions:
 
     def rehearsed(self, version: int, seconds: float) -> None:
         """Report the pause for the rehearsal of a migration, if it was long."""
-        remedy = "nothing: all members will pause for about as long when the version rises, so choose a quiet time"
+        remedy = "nothing: all members will pause for about as long at the version switch, so choose a quiet time"
         self._paused(f"the rehearsal of the migration to version {version}", seconds, remedy)
 
     def _paused(self, cause: str, seconds: float, remedy: str) -> None:

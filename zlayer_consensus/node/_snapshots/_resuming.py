@@ -144,7 +144,7 @@ class Resuming(Part):
         if not log_has(self._start, point.last):
             raise _Unusable("its log lacks the entry of its checkpoint")
         if snapshot is not None and snapshot.membership.levels.application != point.membership.levels.application:
-            raise _Unusable("it has no snapshot since the version rose")  # the replay of the rise leads to one
+            raise _Unusable("it has no snapshot since the version switch")  # the replay of the rise leads to one
 
     def _adopt(self, checkpoint: _Checkpoint, applied: AppliedState) -> None:
         record, point, sessions = checkpoint
