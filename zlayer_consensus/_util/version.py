@@ -5,4 +5,4 @@ Nodes report it too. Reading it from the package metadata instead would cost the
 
 from typing import Final
 
-VERSION: Final = "0.14.0.dev0"
+VERSION: Final = "0.14.0"
