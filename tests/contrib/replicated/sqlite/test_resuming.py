@@ -162,6 +162,21 @@ class ResumingTests(SynchronousTestCase):
         self.assertFalse(self.cluster.wait(self.cluster.node(self.node_id).query(Tally.is_readable())))
         self.check_restart(1, resumes=False)
 
+    def test_damage_that_a_query_has_caught_which_still_runs_at_the_stop(self) -> None:
+        self.damage("tally")
+        jobs = self.machine()._jobs
+
+        def run_without_end(work, *arguments):
+            result = work(*arguments)
+            is_connecting = bool(arguments)
+            return succeed(result) if is_connecting else Deferred()
+
+        for thread in jobs._query_threads:
+            self.patch(thread, "run", run_without_end)
+        running = jobs.query([lambda db: self.assertRaises(sqlite3.DatabaseError, db.execute, "SELECT * FROM tally")])
+        self.check_restart(1, resumes=False)
+        self.failureResultOf(running)
+
     def test_damage_in_the_schema(self) -> None:
         self.damage("sqlite_master")
         self.check_restart(1, resumes=False)
