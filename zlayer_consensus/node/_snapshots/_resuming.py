@@ -66,7 +66,7 @@ class Resuming(Part):
         """
         self._lifecycle.start_phases.begin("opening its working directory")
         if not await self._files.exist():
-            self._log_rebuild("its working directory is empty")
+            self._log_rebuild(applied.machine, "its working directory is empty")
             await self._store.open_machine()
             return False
 
@@ -75,7 +75,7 @@ class Resuming(Part):
             self._check_owner(checkpoint.record)
             self._check_position(checkpoint.point)
         except _Unusable as reason:
-            self._log_rebuild(str(reason))
+            self._log_rebuild(applied.machine, str(reason))
         else:
             self._adopt(checkpoint, applied)
             return True
@@ -176,6 +176,10 @@ class Resuming(Part):
             entries = await self._log_store.read(index + 1, last, self._node.chunk_sizes.apply_bytes)
             index = entries[-1].index
 
-    def _log_rebuild(self, reason: str) -> None:
-        if self._start.last.index:  # a new node has nothing to rebuild
-            self._log.warn("node {node} rebuilds its state, because {reason}", node=self._me.node_id, reason=reason)
+    def _log_rebuild(self, machine: object, reason: str) -> None:
+        if not self._start.last.index:  # a new node has nothing to rebuild
+            return
+
+        # For a machine with IKeptAtStop, a rebuild is the ordinary start after any crash or upgrade.
+        log = self._log.warn if ICheckpoints.providedBy(machine) else self._log.info
+        log("node {node} rebuilds its state, because {reason}", node=self._me.node_id, reason=reason)
