@@ -41,9 +41,9 @@ class SweepTests(SynchronousTestCase):
 
     def check(self, sweep: Sweep) -> None:
         """Assert that the sweep damaged every kind of file, and that enough of the damage was refused."""
-        self.assertEqual({"identity", "segment", "manifest", "part"}, set(sweep.tried))
-        for kind, tried in sweep.tried.items():
-            self.assertGreater(sweep.refused[kind], tried // 5, kind)
+        self.assertEqual({"identity", "segment", "manifest", "older manifest", "part"}, set(sweep.tried))
+        self.assertGreater(sweep.refused["segment"], sweep.tried["segment"] // 5)
+        self.assertEqual(sweep.refused["older manifest"], 0)
         for kind in ("identity", "manifest", "part"):
             self.assertEqual(sweep.tried[kind], sweep.refused[kind], kind)
         self.assertGreater(sweep.unread, 16 << 10)

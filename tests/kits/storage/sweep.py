@@ -106,6 +106,8 @@ class Sweep:
             if kind_of(path) != "run_ids":  # it has two copies, and test_run_ids.py damages it
                 names.setdefault(start._file("names", path), path)
         self._sizes = {path: files.size(path) for path in names.values()}
+        manifests = [path for path in self._sizes if kind_of(path) == "manifest"]
+        self._newest_manifest = max(manifests, key=_snapshot_index, default=None)
         self._read = {path: bytearray(size) for path, size in self._sizes.items()}
         read = start.read
 
@@ -158,8 +160,11 @@ class Sweep:
         return False
 
     def kind(self, path: str) -> str:
-        """Return what kind of file it is."""
-        return kind_of(path)
+        """Return what kind of file it is. A start reads the manifest of an older snapshot, but does not need it."""
+        kind = kind_of(path)
+        if kind == "manifest" and path != self._newest_manifest:
+            return "older manifest"
+        return kind
 
     def locates_damage(self, error: StorageCorrupt, path: str, offset: int) -> bool:
         """Return whether an error gives an offset in the file, and the entries that are at risk."""
@@ -203,6 +208,11 @@ def kind_of(path: str) -> str:
     if name.isdigit():
         return "part"
     return "segment" if name.endswith(".seg") else name
+
+
+def _snapshot_index(path: str) -> int:
+    """Return the index of the snapshot to which a file belongs."""
+    return int(path.split("/")[-2].partition("-")[0])
 
 
 def flips(offset: int, value: int, seed: int | None) -> int:
