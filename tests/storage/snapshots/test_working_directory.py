@@ -17,7 +17,7 @@ from zope.interface import alsoProvides, implementer
 
 from tests import ROOT
 from zlayer_consensus import Application
-from zlayer_consensus.errors import StorageError, StorageFailed
+from zlayer_consensus.errors import StorageError, StorageFailed, StorageLocked
 from zlayer_consensus.storage import (
     ApplyContext,
     FileStateMachine,
@@ -141,11 +141,30 @@ class WorkingDirectoryTests(SynchronousTestCase):
             stores.append(self.store())
             self.successResultOf(stores[-1].open())
             self.assertEqual((self.machine.file.parents[1], self.machine.found), (target, []))
-        self.assertEqual(len(os.listdir(target)), 3)
+        self.assertEqual(len([each for each in target.iterdir() if each.is_dir()]), 3)
 
         for store in stores:
             self.successResultOf(store.close())
         self.assertEqual((list(target.glob("*/*")), self.work.is_symlink()), ([target / "files" / "precious"], True))
+
+    def test_containers_with_one_path_of_the_data_directory_do_not_share_the_target_of_a_link(self) -> None:
+        target = Path(self.mktemp()).resolve()
+        target.mkdir()
+        self.data.mkdir()
+        self.work.symlink_to(target)
+        first = self.store()
+        self.successResultOf(first.open())
+
+        self.data.rename(self.mktemp())  # the second container sees another volume at that path
+        self.data.mkdir()
+        self.work.symlink_to(target)
+        other = Counter()
+        failure = self.failureResultOf(self.store(other).open(), StorageLocked)
+        self.assertIn("a target of its own", failure.getErrorMessage())
+        self.assertEqual((other.calls, self.machine.value()), ([], 0))
+
+        self.successResultOf(first.close())
+        self.successResultOf(self.store(other).open())
 
     def test_link_to_a_missing_volume_is_refused(self) -> None:
         self.data.mkdir()

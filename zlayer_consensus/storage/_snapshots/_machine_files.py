@@ -29,6 +29,15 @@ class MachineFiles:
         """Whether the files outlast a run. A node sets this before it opens the store, and then opens the machine
         itself. It clears this to have the files deleted at the end."""
 
+    async def lock(self) -> None:
+        """Keep other nodes away from the files, until :meth:`release`."""
+        if self._directory.needs_lock:
+            await self._executor.run(self._directory.lock)
+
+    def release(self) -> None:
+        """Undo :meth:`lock`. This blocks."""
+        self._directory.release()
+
     async def exist(self) -> bool:
         """Return whether an earlier run has left files."""
         path = await self._executor.run(self._directory.kept)
