@@ -410,6 +410,31 @@ class InstallationTests(KeptTestCase):
         self.wait(1.1)
         self.assertIn("has rolled back", str(self.successResultOf(self.cluster.nodes[3].when_stopped())))
 
+    def test_stale_read_waits_for_an_installation_because_its_rollback_would_lose_rows(self) -> None:
+        pause: Deferred[None] = Deferred()
+        staged = []
+
+        class Waits(KeptJournal):
+            async def replace_rows(self, rows):
+                async def pausing():
+                    async for row in rows:
+                        yield row
+                        staged.append(row)
+                        await pause
+
+                await super().replace_rows(pausing())
+
+        self.fall_behind()
+        self.restart(Waits, node_id=3)
+        self.cluster.until(lambda: bool(staged))
+        reading = self.cluster.nodes[3].read_state(lambda journal: journal.db.rollback(), stale=True)
+        self.wait(0.2)
+        self.assertNoResult(reading)
+        reading.addErrback(lambda _: None).cancel()
+
+        pause.callback(None)
+        self.assertEqual(self.keys(3), "a b c")
+
     def test_no_checkpoint_comes_inside_an_installation_and_a_crash_there_rebuilds(self) -> None:
         events = []
 
