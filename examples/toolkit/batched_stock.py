@@ -1,8 +1,13 @@
 """A stock whose callers share commands."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
+
+
+@dataclass
+class Stock:
+    counts: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,10 +27,10 @@ class AddMany(zc.Command[list[int | SoldOut]]):
 
 
 def add_or_refuse(stock, add):
-    total = stock.get(add.item, 0) + add.count
+    total = stock.counts.get(add.item, 0) + add.count
     if total < 0:
         return SoldOut(add.item)  # it is returned, and not raised
-    stock[add.item] = total
+    stock.counts[add.item] = total
     return total
 
 
@@ -34,4 +39,4 @@ def apply(stock, command):
 
 
 TYPES = zc.declare_raft_types(AddMany, client_commands=AddMany)
-application = zc.Application(lambda: zc.FunctionStateMachine({}, apply), name="stock", types=TYPES)
+application = zc.Application(lambda: zc.FunctionStateMachine(Stock(), apply), name="stock", types=TYPES)
