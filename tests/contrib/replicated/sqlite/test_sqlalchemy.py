@@ -188,6 +188,58 @@ class SessionTests(SynchronousTestCase):
         self.command(run)
         self.assert_names("ab")
 
+    def fail_a_flush(self, session: orm.Session) -> None:
+        session.add_all([Item(name="x"), Item(name="x")])
+        self.assertRaises(exc.IntegrityError, session.flush)
+
+    def test_write_in_a_transaction_that_a_failed_flush_has_undone_fails_the_command(self) -> None:
+        def in_block(write: Any, shop: Shop, session: orm.Session) -> None:
+            with session.begin_nested():
+                self.fail_a_flush(session)
+                write(shop)
+
+        def in_blocks_that_raise(write: Any, shop: Shop, session: orm.Session) -> None:
+            with session.begin_nested(), contextlib.suppress(KeyError), session.begin_nested():
+                self.fail_a_flush(session)
+                write(shop)
+                raise KeyError
+
+        def before_rollback(transaction_of: Any, write: Any, shop: Shop, session: orm.Session) -> None:
+            transaction = transaction_of(session)
+            self.fail_a_flush(session)
+            write(shop)
+            transaction.rollback()
+
+        self.cluster.propose(Shop.add("a"))
+        for run in (
+            in_block,
+            in_blocks_that_raise,
+            partial(before_rollback, orm.Session.begin_nested),
+            partial(before_rollback, orm.Session.get_transaction),
+        ):
+            for write in (
+                lambda shop: shop.timers.set(Shop.add("y"), after=1),
+                lambda shop: shop.fetch.enqueue("z"),
+                lambda shop: shop.db.execute("DELETE FROM item"),
+            ):
+                self.assert_fails("after a failed flush", partial(run, write))
+        self.cluster.run_tasks()
+        self.assert_names("a")
+
+    def test_block_may_read_after_a_failed_flush_and_writes_around_it_are_kept(self) -> None:
+        def run(shop: Shop, session: orm.Session) -> None:
+            with session.begin_nested():
+                shop.add("a")
+                with session.begin_nested():
+                    shop.timers.set(Shop.add("y"), after=1)
+                    self.fail_a_flush(session)
+                    self.assertEqual(shop.db.execute("SELECT name FROM item").fetchall(), [("a",)])
+                shop.timers.set(Shop.add("b"), after=1)
+            shop.db.execute("UPDATE item SET name = 'c'")
+
+        self.command(run)
+        self.assert_names("bc")
+
     def test_failed_flush_that_is_ignored_fails_the_command(self) -> None:
         def run(shop: Shop, session: orm.Session) -> None:
             shop.add("a")

@@ -35,14 +35,18 @@ class _Connection:
         self.db = db
         self.is_ending = False
         self.has_ended = False
-        call = RUNNING.get()
-        has_stored_calls = bool(call and call.calls and call.calls.writes)
-        self._is_late = db._has_written or has_stored_calls
+        self._is_late = self.writes() > 0
         """Whether the call has changed something that precedes the savepoint, and is not committed."""
         self.has_undone_a_part = False
         self.rollbacks = 0
         self.cursors: set[_Cursor] = set()
         self.control(f"SAVEPOINT {_SAVEPOINT}")
+
+    def writes(self) -> int:
+        """Return how often the call has changed tables, timers or tasks. A rollback does not lower the count."""
+        call = RUNNING.get()
+        of_tables: int = self.db._write_count
+        return of_tables + (call.calls.writes if call and call.calls else 0)
 
     def control(self, sql: str) -> None:
         if self.db._can_write and not self.has_ended:
@@ -168,6 +172,9 @@ class CallSession(Session):
 
     def __init__(self, db: Any) -> None:
         self._raw = _Connection(db)
+        self._writes_at_failure: int | None = None
+        """The count of writes when a flush failed, until the transaction that it has undone ends."""
+        self._has_stray_writes = False
         token = _CONNECTING.set(self._raw)
         try:
             self._connected = _engine().connect()
@@ -192,11 +199,23 @@ class CallSession(Session):
 
     def rollback(self) -> None:
         """Undo all that the call has done since it began, or last committed."""
+        self._writes_at_failure = None  # what has followed a failed flush is undone, too
         before = self._raw.rollbacks
         super().rollback()
         if self._raw.rollbacks == before:  # as after a failed flush, SQLAlchemy knows of nothing to undo
             self._raw.rollback()
         self.connection()
+
+    def _note_stray_writes(self, _ended: SessionTransaction) -> None:
+        """Notice writes between a failed flush and the end of its transaction, which SQLAlchemy would keep.
+
+        The flush rolls back at once. It has an inner transaction of its own, whose end leaves the session inactive.
+        """
+        if not self.is_active:
+            self._writes_at_failure = self._raw.writes()
+        elif self._writes_at_failure is not None:
+            self._has_stray_writes |= self._raw.writes() > self._writes_at_failure
+            self._writes_at_failure = None
 
     def _refuse_closing(self) -> NoReturn:
         """Refuse: either answer to whether that keeps the changes would surprise somebody."""
@@ -227,6 +246,12 @@ class CallSession(Session):
                         "rollback() cannot undo what the call has done before it first used db.session; get the "
                         "session at the start, or use begin_nested()"
                     )
+                if self._has_stray_writes:
+                    raise RuntimeError(
+                        "the call has changed a table, a timer or a task after a failed flush, in the transaction that "
+                        "this flush has rolled back; catch the error outside the block of begin_nested(), or roll "
+                        "back before you write"
+                    )
         except BaseException as failure:
             error = failure
             raise
@@ -237,3 +262,6 @@ class CallSession(Session):
             self._connected.close()
             if isinstance(error, StatementError) and error.orig is not None:
                 raise error.orig.with_traceback(error.__traceback__) from None
+
+
+event.listen(CallSession, "after_transaction_end", CallSession._note_stray_writes)
