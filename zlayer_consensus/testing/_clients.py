@@ -230,7 +230,7 @@ class BlockingClient(blocking.ApplicationClient[Request, Response]):
 
 
 class AsyncioClient(aio.ApplicationClient[Request, Response]):
-    """Like :class:`BlockingClient`, for asyncio."""
+    """Like :class:`BlockingClient`, for asyncio. Its waits get no timeout, because the test goes on beside them."""
 
     def __init__(self, process: ClientProcess, network: ClientNetwork, *arguments: Any) -> None:
         self._network = network
@@ -243,9 +243,3 @@ class AsyncioClient(aio.ApplicationClient[Request, Response]):
 
     def _background(self) -> Background:
         return self._network.background(self)
-
-    async def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return await super()._call(name, *args, **_limited(name, kwargs))
-
-    async def _administer(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return await super()._administer(name, *args, **_limited(name, kwargs))

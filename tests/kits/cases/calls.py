@@ -343,8 +343,9 @@ class SimulatedTimeCases(CallsCase):
             (partial(calls.propose, self.seats.hold("A1", "anna")), zc.NotLeader, 10),
             (partial(calls.query, query, timeout=2), zc.NotLeader, 2),
             (partial(calls.wait_until, query, timeout=0), zc.DeadlineExceeded, 10),
-            (partial(calls.wait_until, query), zc.DeadlineExceeded, 60),
         ]
+        timeout = 60 if name == "Cluster.aio_client" else None  # the others block, and so have a default
+        cases.append((partial(calls.wait_until, query, timeout=timeout), zc.DeadlineExceeded, 60))
         for call, error, seconds in cases:
             started = cluster.clock.seconds()
             with pytest.raises(error):
