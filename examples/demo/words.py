@@ -2,9 +2,16 @@
 
 import re
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import zlayer_consensus as zc
+
+
+@dataclass
+class Words:
+    """The state that every member has."""
+
+    counts: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -25,17 +32,17 @@ def words_in(text):
     return re.findall("[a-z]+", text.lower())
 
 
-def apply(counts, command):
+def apply(state, command):
     """Every member calls this with the same commands in the same order, so all have the same counts."""
     words = words_in(command.text)
     for word in words:
-        counts[word] = counts.get(word, 0) + 1
+        state.counts[word] = state.counts.get(word, 0) + 1
     return len(words)
 
 
-def answer(counts, query):
-    return dict(Counter(counts).most_common(query.limit))
+def answer(state, query):
+    return dict(Counter(state.counts).most_common(query.limit))
 
 
 TYPES = zc.declare_raft_types(Count, client_commands=Count, client_queries=MostFrequent)
-application = zc.Application(lambda: zc.FunctionStateMachine({}, apply), name="words", types=TYPES, query=answer)
+application = zc.Application(lambda: zc.FunctionStateMachine(Words(), apply), name="words", types=TYPES, query=answer)
