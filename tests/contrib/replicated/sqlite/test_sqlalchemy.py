@@ -300,6 +300,12 @@ class SessionTests(SynchronousTestCase):
             error = self.assertRaises(DomainError, self.command, function)
             self.assertEqual((error.reason, "secret" in str(error)), (reason, False))
 
+    def test_flush_of_too_many_bytes_fails_for_its_size(self) -> None:
+        def run(_: Shop, session: orm.Session) -> None:
+            session.add_all(Item(name=name, data=bytes(3 << 20)) for name in "abcd")
+
+        self.assert_fails("ChangesTooLarge", run)
+
     def test_statements_with_many_rows(self) -> None:
         def run(_: Shop, session: orm.Session) -> list[int]:
             rows = [{"name": str(each)} for each in range(2500)]
