@@ -261,6 +261,19 @@ class SessionTests(SynchronousTestCase):
         self.command(lambda *args: run("", *args))
         self.assert_names("a")
 
+    def test_inner_command_does_not_flush_without_autoflush(self) -> None:
+        def run(refuses: bool, shop: Shop, session: orm.Session) -> None:
+            with session.no_autoflush:
+                item = Item()
+                session.add(item)
+                with contextlib.suppress(DomainError):
+                    shop.add("b", refuses)
+                item.name = "a"
+
+        self.assert_fails("after it had written", partial(run, True))
+        self.command(partial(run, False))
+        self.assert_names("ab")
+
     def test_session_cannot_be_begun_closed_or_joined_by_another(self) -> None:
         self.assert_fails("a transaction already", lambda _, session: session.begin())
         self.assert_fails("do not close it", lambda _, session: session.close())
