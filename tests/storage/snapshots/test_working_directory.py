@@ -89,7 +89,21 @@ class WorkingDirectoryTests(SynchronousTestCase):
         self.successResultOf(store.open())
         self.assertEqual((self.machine.file.parent, self.machine.found), (self.work / "files", []))
         self.successResultOf(store.close())
-        self.assertEqual(os.listdir(self.work), ["lost+found"])
+        self.assertEqual(sorted(os.listdir(self.work)), ["files.lock", "lost+found"])
+
+    def test_containers_do_not_share_a_volume_that_both_have_mounted(self) -> None:
+        self.work.mkdir(parents=True)
+        self.patch(os.path, "ismount", lambda path: path == str(self.work))
+        first = self.store()
+        self.successResultOf(first.open())
+
+        moved = self.data.rename(self.mktemp())  # the second container has another data directory, and the same work
+        self.data.mkdir()
+        (moved / "work").rename(self.work)
+        other = Counter()
+        failure = self.failureResultOf(self.store(other).open(), StorageLocked)
+        self.assertIn("a volume or a target of its own", failure.getErrorMessage())
+        self.assertEqual((other.calls, self.machine.value()), ([], 0))
 
     def test_working_directory_is_deleted_after_state_machine_has_closed(self) -> None:
         closing: Deferred[None] = Deferred()
