@@ -40,7 +40,6 @@ _YIELD_AFTER_SECONDS = 0.001
 are committed. Each incoming RPC can commit entries and start a slice. Without this rule, a burst of RPCs would run many
 slices in one turn, and block the reactor."""
 _COMMAND = int(EntryKind.COMMAND)
-_CONFIG = int(EntryKind.CONFIG)
 _DIGEST = int(EntryKind.DIGEST)
 _CHANGES = frozenset({EntryKind.COMMAND, EntryKind.TIMER})
 
@@ -121,9 +120,8 @@ class Applier(Part):
         """A slice has applied this many entries in this many seconds, the work of callers and subscribers included."""
         self.loaded = Signal[()]()
         """A leader's snapshot has replaced the state, and nothing has read or changed it since."""
-        self.before_change: Callable[[bool], object] | None = None
-        """Called before each entry or snapshot that may change the machine. It may stop the node. The argument says
-        whether stale reads may run during the change, as they do while ``on_version`` waits."""
+        self.before_change: Callable[[], object] | None = None
+        """Called before each entry or snapshot that may change the machine. It may stop the node."""
         self.after_change: Callable[[], object] | None = None
         """Called after an entry was applied at once. If it sets ``AppliedState.has_failed``, the outcome is dropped."""
         pauses.ended.connect(self._resumed)
@@ -239,8 +237,8 @@ class Applier(Part):
         seconds = self._clock.seconds
         last = entries[-1].index
         while state.index < last:
-            if self.before_change is not None and (kind := entries[state.index + 1 - first].kind) != _DIGEST:
-                self.before_change(kind == _CONFIG)
+            if self.before_change is not None and entries[state.index + 1 - first].kind != _DIGEST:
+                self.before_change()
                 if self._is_disabled:
                     return False
 
@@ -390,7 +388,7 @@ class Applier(Part):
         self._state.is_ahead = False
 
         if self.before_change is not None:
-            self.before_change(False)
+            self.before_change()
         self._lifecycle.check_running()
         self._state.is_loading = True
         point = await load_newest_snapshot(self._node, self._store, self._state)

@@ -10,7 +10,6 @@ from tests.kits.applications.kept_journals import KeptJournal, NotesVersions
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import parts
 from zlayer_consensus.errors import DomainError, NodeStopped, OutcomeUnknown
-from zlayer_consensus.node._snapshots import _checkpoints
 from zlayer_consensus.node._snapshots._sqlite import OwnCommits
 from zlayer_consensus.raft import EntryKind, NewEntry
 
@@ -89,32 +88,24 @@ class RollbackTests(KeptTestCase):
         self.cluster.error(asking, NodeStopped)
         self.assert_stopped()
 
-    def test_stale_read_that_rolls_back_during_on_version_sees_every_acknowledged_write(self) -> None:
+    def test_stale_read_that_rolls_back_during_on_version_is_not_hidden_by_its_commit(self) -> None:
         pause: Deferred[None] = Deferred()
 
         class Waits(NotesVersions):
-            def on_version(self, context):
+            async def on_version(self, context):
                 super().on_version(context)
-                return pause if context.version == 2 and self is machines[0] else None
+                await pause
+                self.checkpoint(b"")
 
-        self.patch(_checkpoints, "_SECONDS", 60.0)  # so the row is not committed by chance
-        self.start(NotesVersions, ids=(1, 2, 3))
-        machines = []
-        for node_id in (2, 3):
-            self.cluster.stop(node_id)
-            self.restart(Waits, version=2, node_id=node_id)
-            self.cluster.settle()
-            machines.append(self.machine(node_id))
-        self.cluster.stop(1)
-        self.cluster.settle()
+        self.start(NotesVersions)
         self.write("a")
+        self.cluster.stop(1)
         self.restart(Waits, version=2)
-        self.cluster.until(lambda: machines[0].count == 2)
-        reading = self.cluster.nodes[2].read_state(keys_after_a_rollback, stale=True)
-        self.assertEqual(self.cluster.result(reading), ["a"])
-
+        self.cluster.until(lambda: self.machine().count == 2)
+        reading = self.node.read_state(keys_after_a_rollback, stale=True)
         pause.callback(None)
-        self.assertIn("has rolled back", str(self.cause(2)))
+        self.cluster.error(reading, NodeStopped)
+        self.assert_stopped()
 
     def test_rollback_is_not_blamed_on_check_command(self) -> None:
         self.start_with(check_command=lambda *_: None)

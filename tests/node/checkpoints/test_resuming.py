@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface import implementer
 
-from tests.kits.applications.journals import RebuiltJournal, Write, release
+from tests.kits.applications.journals import RebuiltJournal, Rows, Write, release
 from tests.kits.applications.kept_journals import (
     BeginsWithWith,
     CommitsInApply,
@@ -22,7 +22,14 @@ from tests.kits.applications.kept_journals import (
 )
 from tests.kits.simulated_nodes.kept_files import KeptTestCase
 from tests.kits.simulated_nodes.node_cluster import NodeCluster, log_lines, parts
-from zlayer_consensus.errors import ReplayDiverged, StateDiverged, StorageCorrupt, StorageFailed, VersionTooOld
+from zlayer_consensus.errors import (
+    NodeStopped,
+    ReplayDiverged,
+    StateDiverged,
+    StorageCorrupt,
+    StorageFailed,
+    VersionTooOld,
+)
 from zlayer_consensus.node._snapshots._at_shutdown import SnapshotAtShutdown
 from zlayer_consensus.node._snapshots._checkpoint_record import CheckpointRecord
 from zlayer_consensus.storage import FileLogStore, IStopsIfDiverged, MemStateMachine
@@ -434,6 +441,32 @@ class InstallationTests(KeptTestCase):
 
         pause.callback(None)
         self.assertEqual(self.keys(3), "a b c")
+
+    def test_query_from_before_an_installation_that_rolls_it_back_stops_the_node(self) -> None:
+        pause: Deferred[None] = Deferred()
+        answer: Deferred[None] = Deferred()
+        staged = []
+
+        class Waits(KeptJournal):
+            async def replace_rows(self, rows):
+                self.db.execute("DELETE FROM journal")
+                async for row in rows:
+                    self.put(*row)
+                staged.append(True)
+                await pause
+
+        def query(journal, _):
+            return answer.addCallback(lambda _: journal.db.rollback() or journal.rows())
+
+        self.fall_behind()
+        self.cluster.application = release(Waits).replace(query=query)
+        self.restart(node_id=3)
+        asking = self.cluster.nodes[3].query(Rows(), stale=True)
+        self.cluster.until(lambda: bool(staged))
+        answer.callback(None)
+        pause.callback(None)
+        self.cluster.error(asking, NodeStopped)
+        self.assertIn("has rolled back", str(self.cause(3)))
 
     def test_no_checkpoint_comes_inside_an_installation_and_a_crash_there_rebuilds(self) -> None:
         events = []
